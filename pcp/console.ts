@@ -1,11 +1,11 @@
 /** Executes the commands of the PgBouncer-compatible admin console. */
 
-import { resolvePool } from "../core/config/pools/resolve.ts";
 import {
   CONSOLE_HELP,
   type ConsoleCommand,
   ConsoleError,
   parseConsoleCommand,
+  requireListed,
 } from "../core/reports/console/command.ts";
 import { consoleTable } from "../core/reports/console/show.ts";
 import { blockTable } from "../core/reports/console/statement_blocks.ts";
@@ -35,7 +35,7 @@ export async function handleConsoleQuery(
   if (operator.isReadOnly) throw new ConsoleError("admin access needed");
   if (command.kind === "set") return set(command, services);
   await executeConsoleCommand(command, services, operator.signal);
-  const tag = command.kind === "database" ? command.action : command.kind;
+  const tag = "action" in command ? command.action : command.kind;
   return commandComplete(tag.toUpperCase());
 }
 
@@ -87,8 +87,15 @@ export async function executeConsoleCommand(
     case "database":
       // Other actions must still work for an entry that a reload has removed.
       if (command.action === "pause" || command.action === "disable")
-        requireListed(command.database, services);
-      return await services.onDatabase(command.action, command.database, signal);
+        requireListed(services.view().config, command.database);
+      return await services.onDatabase(
+        command.action,
+        command.database,
+        signal,
+        command.durationMs,
+      );
+    case "peers":
+      return await services.onPeers(command, signal);
     case "kill_client":
       return await services.killClient(command.client);
     case "reset":
@@ -104,9 +111,4 @@ export async function executeConsoleCommand(
         return services.pgbouncer.stopAfterRelease();
       return services.stop(command.waitsFor ? "smart" : "fast", "local");
   }
-}
-
-function requireListed(database: string | undefined, services: PcpServices): void {
-  if (database !== undefined && !resolvePool(services.view().config, { database, user: "" }))
-    throw new ConsoleError(`no such database: ${database}`);
 }

@@ -4,7 +4,7 @@ import type { StopMode } from "../core/base/ports.ts";
 import type { NodeId } from "../core/base/state.ts";
 import type { PromoteOptions } from "../core/failover/transitions/control.ts";
 import type { PcpScope } from "../core/pcp/request.ts";
-import type { DatabaseAction } from "../core/reports/console/command.ts";
+import type { DatabaseAction, PeerCommand } from "../core/reports/console/command.ts";
 import type { ConsoleInfo } from "../core/reports/console/show.ts";
 import type { BlockRequest, StatementBlock } from "../core/reports/console/statement_blocks.ts";
 import type { ActivitySample } from "../core/reports/view/activity.ts";
@@ -64,6 +64,7 @@ export interface PcpServices {
   recoverNode(node: NodeId): Promise<void>;
   /** Called after the response is sent. */
   stop(mode: StopMode, scope: PcpScope): void;
+  /** Resolves when all workers have applied the configuration. */
   reload(scope: PcpScope): Promise<void>;
   rotateLog(scope: PcpScope): Promise<void>;
   invalidateCache(): Promise<void>;
@@ -72,7 +73,10 @@ export interface PcpServices {
     action: DatabaseAction,
     database: string | undefined,
     signal: AbortSignal,
+    durationMs?: number,
   ): Promise<void>;
+  /** Resolves when the command has completed on all pgpools. */
+  onPeers(command: PeerCommand, signal: AbortSignal): Promise<void>;
   /** Terminates the session with this pid in SHOW pool_processes. */
   killClient(pid: number): Promise<void>;
   /**

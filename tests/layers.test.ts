@@ -18,7 +18,7 @@ const LAYERS: Record<string, string> = {
     pool pool/slots auto_prepare isolation/* pool/shared/* client/* engine workers`,
   pcp: `. http http/page`,
   watchdog: `protocol election lifecheck network host etcd .`,
-  cmd: `cli server/process server/auth server/upgrade server/watchdog server
+  cmd: `cli server/process server/auth server/upgrade server/watchdog server/pause server
     pcp setup rejoin commands demo .`,
 };
 

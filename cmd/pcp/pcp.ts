@@ -17,6 +17,7 @@ import {
 import type { PcpReply } from "../../core/pcp/reply.ts";
 import type { OutputOptions } from "../../core/pcp/reply_records.ts";
 import { integerOf, type PcpRequest, type PcpScope } from "../../core/pcp/request.ts";
+import { commandText } from "../../core/reports/console/command.ts";
 import { PcpFailure } from "../../pcp/client.ts";
 import type { consoleNames } from "../cli/classic_names.ts";
 import {
@@ -51,10 +52,11 @@ import { watchRecovery } from "./recovery_watch.ts";
 
 /** Parsed options of any pcp program. */
 type Args = ConnectionValues & {
-  readonly [name in Operand | "mode" | "scope"]?: string;
+  readonly [name in Operand | "mode" | "scope" | "duration"]?: string;
 } & { readonly [name in Switch]?: true };
 
-type Switch = "all" | "dry-run" | "force" | "gracefully" | "switchover" | keyof typeof reportFlags;
+type Switch =
+  "all" | "dry-run" | "force" | "gracefully" | "peers" | "switchover" | keyof typeof reportFlags;
 
 type Program = {
   /** Without the `pcp_` prefix. */
@@ -115,13 +117,22 @@ function consoleProgram(
     option === "client"
       ? { client: { short: "P", arg: "PID", brief: "client ID (pool_pid in SHOW output)" } }
       : { database: { short: "D", arg: "NAME", brief: "only this database" } };
-  const request = (args: Args): PcpRequest => {
-    const what = args[option];
-    const argument = what === undefined ? "" : ` "${what.replaceAll('"', '""')}"`;
-    return { kind: "console", argument: `${name.toUpperCase()}${argument}` };
-  };
+  const request = (args: Args): PcpRequest => ({
+    kind: "console",
+    argument: commandText(name.toUpperCase(), { ...args, database: args[option] }),
+  });
   return { name, brief, flags, subject, request };
 }
+
+const withFlags = (program: Program, flags: Flags): Program => ({
+  ...program,
+  flags: { ...program.flags, ...flags },
+});
+
+const peersFlag = { peers: { brief: "also on all peers" } } as const;
+const durationFlag = {
+  duration: { arg: "TIME", brief: "resume after this time, such as 30s" },
+} as const;
 
 const oneDatabase = { option: "database", required: true } as const;
 
@@ -137,8 +148,11 @@ function promotionRequest(args: Args): PcpRequest {
 }
 
 const programs: readonly Program[] = [
-  consoleProgram("pause", "finish open transactions and queue new ones"),
-  consoleProgram("resume", "resume paused clients"),
+  withFlags(consoleProgram("pause", "finish open transactions and queue new ones"), {
+    ...durationFlag,
+    ...peersFlag,
+  }),
+  withFlags(consoleProgram("resume", "resume paused clients"), peersFlag),
   consoleProgram("disable", "reject new clients of a database", oneDatabase),
   consoleProgram("enable", "accept new clients of a database", oneDatabase),
   consoleProgram("kill", "disconnect a database's clients and pause it", oneDatabase),
@@ -264,8 +278,11 @@ const programs: readonly Program[] = [
   {
     name: "reload_config",
     brief: "reload the configuration",
-    flags: scopeFlag,
-    request: (args) => ({ kind: "reload", scope: scopeOf(args) }),
+    flags: { ...scopeFlag, ...peersFlag },
+    request: (args) =>
+      args.peers
+        ? { kind: "console", argument: commandText("RELOAD", { peers: true }) }
+        : { kind: "reload", scope: scopeOf(args) },
   },
   {
     name: "stop_pgpool",

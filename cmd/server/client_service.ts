@@ -7,7 +7,7 @@ import type { Log } from "../../core/base/ports.ts";
 import { workerCountOf } from "../../core/config/workers.ts";
 import type { PoolEffects } from "../../core/sql/analysis/pool_effects.ts";
 import { toErrorResponse } from "../../core/wire/backend.ts";
-import type { ConsoleHandler } from "../../proxy/client/console.ts";
+import type { ConsoleHandler, PeerCommandHandler } from "../../proxy/client/console.ts";
 import { type ClientService, serviceOf } from "../../proxy/engine/client_service.ts";
 import type { Engine } from "../../proxy/engine/engine.ts";
 import type { ControlPlane } from "../../proxy/failover/control_plane.ts";
@@ -22,6 +22,7 @@ export type ClientServiceDeps = {
   readonly cluster: ControlPlane;
   readonly transport: Transport;
   readonly console: ConsoleHandler;
+  readonly peerCommand: PeerCommandHandler;
   readonly cancelElsewhere: (key: CancelKey) => Promise<boolean>;
   readonly onPoolEffects: (facts: PoolEffects) => void;
   readonly onDdl: (database: string | undefined) => void;
@@ -64,6 +65,7 @@ export async function createClientService(deps: ClientServiceDeps): Promise<Clie
       disagreed: (nodes, reason) => cluster.disagreed(nodes, reason),
       checkPrimary: (node, serverId) => cluster.checkPrimary(node, serverId),
       log: (lines, severity) => destination.write(lines, severity),
+      peerCommand: deps.peerCommand,
       async console(text, operator, signal) {
         try {
           return await console(text, { ...operator, signal });

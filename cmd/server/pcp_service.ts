@@ -16,7 +16,7 @@ import {
 import { SALT_SIZE } from "../../core/pcp/auth.ts";
 import { PcpError } from "../../core/pcp/frame.ts";
 import type { PcpScope } from "../../core/pcp/request.ts";
-import { ConsoleError } from "../../core/reports/console/command.ts";
+import { ConsoleError, describeDatabase } from "../../core/reports/console/command.ts";
 import type { ConsoleInfo } from "../../core/reports/console/show.ts";
 import { ActivityHistory } from "../../core/reports/view/activity.ts";
 import { EventHistory } from "../../core/reports/view/events.ts";
@@ -66,7 +66,8 @@ export type PcpServiceDeps = {
   readonly clients: ClientService;
   readonly blocks: PcpServices["blocks"];
   /** Also acts on the clients of older processes. */
-  readonly act: ClientService["act"];
+  readonly act: PcpServices["onDatabase"];
+  readonly onPeers: PcpServices["onPeers"];
   /** Rejects if `pgpool upgrade` is replacing this process. */
   readonly runNodeCommand: <T>(execute: () => Promise<T>) => Promise<T>;
   /** Throws in the old process of an upgrade. */
@@ -207,6 +208,7 @@ export function createPcpServices(deps: PcpServiceDeps): PcpServices {
       }
       const error = control.reload();
       if (error !== undefined) throw new PcpError("reload failed", errorDetails(error));
+      await clients.confirmReload();
     },
     rotateLog: async (scope) => {
       if (isClusterScope(scope)) await watchdog?.command("LOGROTATE_CLUSTER");
@@ -219,11 +221,11 @@ export function createPcpServices(deps: PcpServiceDeps): PcpServices {
       clients.queryCache.clear("command");
       log.write("LOG", "all query cache in shared memory deleted");
     },
-    onDatabase: (action, database, signal) => {
-      const what = database === undefined ? "all databases" : `database "${database}"`;
-      log.write("LOG", `${action.toUpperCase()} of ${what}`);
-      return deps.act(action, database, signal);
+    onDatabase: (action, database, signal, durationMs) => {
+      log.write("LOG", `${action.toUpperCase()} of ${describeDatabase(database)}`);
+      return deps.act(action, database, signal, durationMs);
     },
+    onPeers: deps.onPeers,
     killClient: async (pid) => {
       if (!(await clients.killClient(pid))) throw new ConsoleError(`client ${pid} does not exist`);
     },

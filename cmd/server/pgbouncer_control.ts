@@ -7,14 +7,14 @@ import type { ConfigMessage } from "../../core/config/conf_file.ts";
 import { consoleOrigin } from "../../core/config/pgbouncer_mode.ts";
 import { ConsoleError } from "../../core/reports/console/command.ts";
 import type { PgbouncerCommands } from "../../pcp/services.ts";
+import type { Pauses } from "./pause/pauses.ts";
 import { errorDetails, type ServerControl } from "./process/control.ts";
 import { onInterrupt } from "./process/interrupt.ts";
-import type { AllClients } from "./upgrade/all_clients.ts";
 import { requestPath } from "./upgrade/requests.ts";
 
 type Deps = {
   readonly control: ServerControl;
-  readonly clients: AllClients;
+  readonly pauses: Pauses;
   readonly pidFile: string;
   /** Returns the messages of the new configuration. @throws ConfigError */
   readonly set: (name: string, value: string) => readonly ConfigMessage[];
@@ -43,16 +43,16 @@ export class PgbouncerControl implements PgbouncerCommands {
   }
 
   #onSignal(action: "pause" | "withdraw_pause", message: string): void {
-    const { clients, log } = this.#deps;
+    const { pauses, log } = this.#deps;
     log.write("LOG", message);
-    clients.act(action, undefined).catch((error: Error) => log.write("LOG", error.message));
+    pauses.act(action, undefined).catch((error: Error) => log.write("LOG", error.message));
   }
 
   stopAfterRelease(): void {
-    const { control, clients, log } = this.#deps;
+    const { control, pauses, log } = this.#deps;
     log.write("LOG", "waiting for all server connections to be released");
     control.stop("smart");
-    clients.act("release_servers", undefined).then(
+    pauses.act("release_servers", undefined).then(
       // Logins may still be waiting.
       () => control.stopMode === "smart" && control.stop("fast"),
       (error: Error) => log.write("WARNING", "could not disconnect clients", errorDetails(error)),

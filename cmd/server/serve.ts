@@ -49,6 +49,8 @@ import { ControlService } from "./control_service.ts";
 import { HttpService } from "./http_service.ts";
 import { loadParser } from "./load_parser.ts";
 import { membersOf, waitForServers } from "./member_source.ts";
+import { Pauses } from "./pause/pauses.ts";
+import { createPeerService } from "./pause/peer_service.ts";
 import { createPcpServices, openPcpSockets, type PcpServiceDeps, servePcp } from "./pcp_service.ts";
 import { PgbouncerControl } from "./pgbouncer_control.ts";
 import { deferSignals, ServerControl } from "./process/control.ts";
@@ -272,9 +274,10 @@ class Server {
       log,
     });
     if (!(await waitForServers(this.#members, () => this.#reread(log), log))) return undefined;
-    const proxy = await this.#buildProxy(log, { transport, destination }, tls, (text, operator) =>
-      handleConsoleQuery(text, operator, services),
-    );
+    const proxy = await this.#buildProxy(log, { transport, destination }, tls, {
+      console: (text, operator) => handleConsoleQuery(text, operator, services),
+      peerCommand: (message) => peers.links.respond(message),
+    });
     const { deps, watchdog, cluster, engine, clients, allClients, recovery } = proxy;
     const control = new ServerControl({
       log,
@@ -303,16 +306,28 @@ class Server {
         if (!control.stopping) http.reloadTls(engine.login.tls);
       },
       onReloadResult: (error) => {
-        this.#runtimeState.recordReload(error);
-        if (http.phase === "serving" && !upgrades.isReplaced) void sdNotifyReloaded(log);
+        const report = (failure: Error | undefined) => {
+          this.#runtimeState.recordReload(failure);
+          if (http.phase === "serving" && !upgrades.isReplaced) void sdNotifyReloaded(log);
+        };
+        if (error !== undefined) report(error);
+        else clients.confirmReload().then(() => report(undefined), report);
       },
       rotateLog: () => destination.rotate(),
+    });
+    const pauses = new Pauses(allClients, log);
+    const peers = createPeerService(resources.transport, {
+      config: () => this.#config,
+      pauses,
+      reload: (): Promise<void> => services.reload("local"),
+      requireNewest: () => upgrades.requireNewest(),
+      log,
     });
     const pgbouncer =
       this.#config.pgbouncer &&
       new PgbouncerControl({
         control,
-        clients: allClients,
+        pauses,
         pidFile: this.#path(this.#config.pid_file_name),
         set: (name, value) => {
           upgrades.requireNewest();
@@ -346,10 +361,11 @@ class Server {
       pcpFile: this.#options.pcpFile,
       clients,
       blocks,
-      act: async (action, database, signal) => {
+      act: async (...command) => {
         upgrades.requireNewest();
-        await allClients.act(action, database, signal);
+        await pauses.act(...command);
       },
+      onPeers: (command, signal) => peers.commands.execute(command, signal),
       requireReloadable: () => upgrades.requireReloadable(),
       runNodeCommand: (execute) => upgrades.runNodeCommand(execute),
       cluster,
@@ -378,7 +394,7 @@ class Server {
     log: Log,
     { transport, destination }: Pick<Resources, "transport" | "destination">,
     tls: ReturnType<AuthContext["tlsFiles"]>,
-    onConsoleQuery: ClientServiceDeps["console"],
+    admin: Pick<ClientServiceDeps, "console" | "peerCommand">,
   ): Promise<ProxyComponents> {
     const { predecessor } = this.#options;
     const config = this.#config;
@@ -443,7 +459,7 @@ class Server {
         ),
       ...otherProcesses,
       hasClientsElsewhere: () => predecessor?.isRunning === true,
-      console: onConsoleQuery,
+      ...admin,
       log,
       clock: engineClock(),
       timeOfDay: Date.now,
@@ -458,7 +474,7 @@ class Server {
       engine,
       cluster,
       transport,
-      console: onConsoleQuery,
+      ...admin,
       ...otherProcesses,
       poolKey: () => this.#auth.passwords.key,
       processSecret: this.#processSecret,

@@ -15,7 +15,7 @@ import type { StatementAnalysis } from "../../core/sql/analysis/analyze.ts";
 import { AuthQuery } from "../../proxy/auth/auth_query.ts";
 import { activityCounters } from "../../proxy/engine/activity.ts";
 import { adminResponse, adminView } from "../../proxy/engine/admin.ts";
-import { executeDatabaseAction } from "../../proxy/engine/database_actions.ts";
+import { executeDatabaseAction, pauseBlockers } from "../../proxy/engine/database_actions.ts";
 import { Engine } from "../../proxy/engine/engine.ts";
 import { engineClock } from "../../proxy/engine/engine_clock.ts";
 import { fenceLogin } from "../../proxy/failover/health/probes.ts";
@@ -228,6 +228,7 @@ class Worker {
       },
       cancelElsewhere: (key) => main.call("cancel", [key]),
       console: (text, { signal, ...operator }) => main.call("console", [text, operator], signal),
+      peerCommand: (message) => main.call("peerCommand", [message]),
       onDdl: (database) => ddlNotifier.record(database),
       onPoolEffects: (analysis) => main.notify("invalidatePools", analysis),
       among: {
@@ -285,6 +286,7 @@ class Worker {
       roleOfClient: (address) => engine.clients.signals.roleOfClient(address),
       signalClient: (address, role, signal) =>
         engine.clients.signals.signalClient(address, role, signal),
+      pauseBlockers: (database) => [...pauseBlockers(engine, database)],
       killClient: (pid) => engine.clients.kill(pid),
       activity: () => activityCounters(engine),
       report: (detail) => reportOf(engine, detail),

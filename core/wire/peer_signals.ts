@@ -51,9 +51,10 @@ export const decodePeerResponse = (bytes: Uint8Array): PeerResponse | undefined 
 export const digestOf = (data: string | Uint8Array): string =>
   createHash("sha256").update(data).digest("base64url");
 
-const encodeJson = (value: unknown): Uint8Array => new TextEncoder().encode(JSON.stringify(value));
+export const encodeJson = (value: unknown): Uint8Array =>
+  new TextEncoder().encode(JSON.stringify(value));
 
-function decodeJson<T>(schema: z.ZodType<T>, bytes: Uint8Array): T | undefined {
+export function decodeJson<T>(schema: z.ZodType<T>, bytes: Uint8Array): T | undefined {
   try {
     return schema.safeParse(JSON.parse(new TextDecoder().decode(bytes))).data;
   } catch {

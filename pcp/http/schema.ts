@@ -2,9 +2,10 @@
 
 import { z } from "zod";
 import type { PcpRequest } from "../../core/pcp/request.ts";
+import { type CommandArguments, commandText } from "../../core/reports/console/command.ts";
+import { DURATION_PATTERN } from "../../core/reports/console/duration.ts";
 import {
   blockCommandText,
-  DURATION_PATTERN,
   QUERY_ID_PATTERN,
   statementBlockSchema,
   unblockCommandText,
@@ -92,14 +93,17 @@ const action = <Input>(
   request: (input: Input) => PcpRequest,
 ): Action<Input> => ({ brief, input, request });
 
-const consoleRequest = (
-  verb: string,
-  input: { readonly database?: string | undefined },
-): PcpRequest => {
-  const name = input.database === undefined ? "" : ` "${input.database.replaceAll('"', '""')}"`;
-  return { kind: "console", argument: `${verb}${name}` };
-};
+const consoleRequest = (verb: string, input: CommandArguments): PcpRequest => ({
+  kind: "console",
+  argument: commandText(verb, input),
+});
 
+const duration = z
+  .string('expected a string such as "30s", "10min" or "2h"')
+  .regex(DURATION_PATTERN, "expected a time such as 30s, 10min or 2h")
+  .optional()
+  .describe("such as `10min`; unlimited if omitted");
+const peers = z.boolean().default(false).describe("also on all peers");
 const gracefully = z.boolean().default(false).describe("drain open transactions first");
 
 export const actions = {
@@ -143,10 +147,9 @@ export const actions = {
     kind: "recovery_node",
     argument: String(node_id),
   })),
-  reload_config: action("reload the configuration", emptyInput, () => ({
-    kind: "reload",
-    scope: "local",
-  })),
+  reload_config: action("reload the configuration", emptyInput.extend({ peers }), (input) =>
+    input.peers ? consoleRequest("RELOAD", input) : { kind: "reload", scope: "local" },
+  ),
   log_rotate: action("rotate the log file", emptyInput, () => ({
     kind: "rotate_log",
     scope: "local",
@@ -161,11 +164,7 @@ export const actions = {
   block_statement: action(
     "reject a statement for all clients",
     statementInput.extend({
-      duration: z
-        .string('expected a string such as "30s", "10min" or "2h"')
-        .regex(DURATION_PATTERN, "expected a time such as 30s, 10min or 2h")
-        .optional()
-        .describe("such as `10min`; unlimited if omitted"),
+      duration,
       force: z
         .boolean()
         .default(false)
@@ -185,10 +184,12 @@ export const actions = {
     z.strictObject({ mode: z.enum(["smart", "fast", "immediate"]).default("smart") }),
     ({ mode }) => ({ kind: "stop", scope: "local", mode: mode.charAt(0) }),
   ),
-  pause: action("pause new transactions", optionalDatabaseInput, (input) =>
-    consoleRequest("PAUSE", input),
+  pause: action(
+    "pause new transactions",
+    optionalDatabaseInput.extend({ duration, peers }),
+    (input) => consoleRequest("PAUSE", input),
   ),
-  resume: action("resume paused clients", optionalDatabaseInput, (input) =>
+  resume: action("resume paused clients", optionalDatabaseInput.extend({ peers }), (input) =>
     consoleRequest("RESUME", input),
   ),
   disable: action("reject new clients", databaseInput, (input) => consoleRequest("DISABLE", input)),

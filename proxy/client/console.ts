@@ -17,6 +17,7 @@ import {
   toErrorResponse,
 } from "../../core/wire/backend.ts";
 import { FRONTEND } from "../../core/wire/codes.ts";
+import type { CommandMessage } from "../../core/wire/peer_commands.ts";
 import { decodeText } from "../../core/wire/text.ts";
 import { Authenticator, type ClientStartup, type LoginDeps } from "../auth/startup.ts";
 import type { CancelKeys, Cancellable } from "../server/cancel_keys.ts";
@@ -33,6 +34,9 @@ export type Operator = {
 
 /** Returns a command's response without ReadyForQuery. Rejects with a PgpoolError. */
 export type ConsoleHandler = (text: string, operator: Operator) => Promise<Uint8Array>;
+
+/** Returns the response to a message of a command with ON PEERS. */
+export type PeerCommandHandler = (message: CommandMessage) => Promise<Uint8Array>;
 
 type ConsoleDeps = {
   readonly config: Config;

@@ -22,7 +22,7 @@ import type { UnnamedBudget } from "../session/handler/unnamed_budget.ts";
 import type { RoutingEngine } from "../session/router/router.ts";
 import type { StatementPolicies } from "../session/statements/statement_policies.ts";
 import type { Counters } from "../stats/counters.ts";
-import type { ConsoleHandler } from "./console.ts";
+import type { ConsoleHandler, PeerCommandHandler } from "./console.ts";
 import type { LoginDelays } from "./login/login_delays.ts";
 import type { OtherEngines } from "./signals/other_engines.ts";
 
@@ -41,6 +41,7 @@ export interface ProcessState {
   readonly random: Random;
   /** Undefined if there is no console. */
   readonly console: ConsoleHandler | undefined;
+  readonly peerCommand: PeerCommandHandler | undefined;
   /** `clock()` at the last tick; cheap enough to read per chunk. */
   readonly coarseNow: number;
   readonly isClosing: boolean;

@@ -19,7 +19,7 @@ import type { CancelKey } from "../server/cancel_keys.ts";
 import type { AcceptedSocket, Conn, RawSockets } from "../transport/conn.ts";
 import { activityCounters } from "./activity.ts";
 import { adminView } from "./admin.ts";
-import { executeDatabaseAction } from "./database_actions.ts";
+import { executeDatabaseAction, pauseBlockers } from "./database_actions.ts";
 import type { Engine } from "./engine.ts";
 
 /** A client comes as a socket where the transport has `RawSockets`, since a worker may have to serve it. */
@@ -47,6 +47,8 @@ export interface ClientService {
   /** Throws if the configuration cannot be applied without a restart. */
   checkReload?(config: Config): void;
   reconfigure(config: Config, login: LoginDeps, backendDeps: BackendDeps): void;
+  /** Resolves when all processes have applied the last `reconfigure`. Rejects if one hangs. */
+  confirmReload(): Promise<void>;
   /** No new transaction begins on these nodes until `release`. */
   drain(nodes: readonly NodeId[], timeoutMs: number): Promise<Drained>;
   /** New clients wait until `release`. */
@@ -75,6 +77,8 @@ export interface ClientService {
   activity(): Promise<readonly ActivityCounters[]>;
   /** Resolves when the action is done. Rejects with an error for the operator. */
   act(action: DatabaseAction, database: string | undefined, signal: AbortSignal): Promise<void>;
+  /** Describes what a pending PAUSE waits for. Never rejects. */
+  pauseBlockers(database: string | undefined): Promise<readonly string[]>;
   /** Terminates the client with this pid. False if not found. */
   killClient(pid: number): Promise<boolean>;
 
@@ -109,6 +113,7 @@ export const serviceOf = (engine: Engine, raw?: RawSockets): ClientService => ({
   },
   publish: (state) => engine.publish(state),
   reconfigure: (config, login, deps) => engine.reconfigure(config, login, deps),
+  confirmReload: async () => {},
   drain: (nodes, timeoutMs) => engine.cluster.draining.drain(nodes, timeoutMs),
   quiesce: (timeoutMs, signal) => engine.cluster.draining.quiesce(timeoutMs, signal),
   startCold: () => engine.cluster.startCold(),
@@ -122,6 +127,7 @@ export const serviceOf = (engine: Engine, raw?: RawSockets): ClientService => ({
   resetStatements: async () => engine.meters.statements.reset(),
   setBlocks: async (blocks) => engine.setBlocks(blocks),
   act: (action, database, signal) => executeDatabaseAction(engine, action, database, signal),
+  pauseBlockers: async (database) => [...pauseBlockers(engine, database)],
   killClient: async (pid) => engine.clients.kill(pid),
   rejectWaiting: () => engine.clients.rejectWaiting(),
   terminateAll: () => engine.terminateAll(),

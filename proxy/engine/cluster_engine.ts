@@ -23,7 +23,7 @@ import type { PoolEffects } from "../../core/sql/analysis/pool_effects.ts";
 import type { LoginDeps } from "../auth/startup.ts";
 import { RelationCache } from "../catalog/lookups/relcache.ts";
 import type { Client } from "../client/connection/client.ts";
-import type { ConsoleHandler } from "../client/console.ts";
+import type { ConsoleHandler, PeerCommandHandler } from "../client/console.ts";
 import type { LoginEngine } from "../client/login/client_login.ts";
 import type { LoginDelays } from "../client/login/login_delays.ts";
 import type { OtherEngines } from "../client/signals/other_engines.ts";
@@ -95,6 +95,7 @@ export interface ProcessServices {
   readonly loginDelays: LoginDelays;
   readonly cancelKeys: CancelKeys<Cancellable>;
   readonly console: ConsoleHandler | undefined;
+  readonly peerCommand: PeerCommandHandler | undefined;
   readonly answer: LoginEngine["process"]["answer"];
   readonly redact: (sql: string) => string;
   clusterOf(server: PoolServer | undefined): ClusterEngine;

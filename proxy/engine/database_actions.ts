@@ -1,19 +1,40 @@
 /** Executes an admin command on one database or all. */
 
+import { printableLine } from "../../core/base/printable.ts";
 import { ConsoleError, type DatabaseAction } from "../../core/reports/console/command.ts";
 import { adminShutdown, type Client } from "../client/connection/client.ts";
 import { isUnfinished } from "../client/connection/paused_messages.ts";
-import type { Gate } from "../pool/gate.ts";
 import type { Engine } from "./engine.ts";
 
 const POLL_INTERVAL_MS = 25;
 
-/** An operator may stop the server as soon as PAUSE reports success. */
-export function requirePaused(gate: Pick<Gate, "isPaused">, database: string | undefined): void {
-  if (!gate.isPaused(database)) throw new ConsoleError("PAUSE was canceled by RESUME");
+const clientsOf = (engine: Engine, database: string | undefined): readonly Client[] =>
+  [...engine.clients.inSession].filter(
+    ({ request }) => database === undefined || request.pool.name === database,
+  );
+
+/** Describes the work that may still write. A PAUSE is complete when there is none. */
+export function* pauseBlockers(engine: Engine, database: string | undefined): Generator<string> {
+  for (const client of clientsOf(engine, database)) {
+    const { session, request, source } = client;
+    if (!session.busy && !isUnfinished(session)) continue;
+    const state = session.ended ? "disconnected" : client.activity.toLowerCase();
+    const names = `user "${request.client.user}", database "${request.pool.name}"`;
+    yield printableLine(
+      `client ${source.pid} (${names}, application "${source.applicationName}"): ${state}`,
+    );
+  }
+  // The server may still commit the statement of a client that has disconnected.
+  for (const { sharedPools } of engine.clusters) {
+    for (const { pools, pool } of sharedPools.all()) {
+      if (database !== undefined && pools.name !== database) continue;
+      for (const { backend } of pool.abandoned)
+        yield `server process ${backend.processId} on node ${backend.node}: its client has disconnected`;
+    }
+  }
 }
 
-/** Resolves on completion. If `signal` aborts a PAUSE, the caller must undo it. */
+/** Resolves on completion. A PAUSE also resolves when it is ended; see `Pauses`. */
 export async function executeDatabaseAction(
   engine: Engine,
   action: DatabaseAction,
@@ -22,10 +43,7 @@ export async function executeDatabaseAction(
 ): Promise<void> {
   const { gate } = engine;
   const name = database ?? "";
-  const clients = () =>
-    [...engine.clients.inSession].filter(
-      ({ request }) => database === undefined || request.pool.name === database,
-    );
+  const clients = () => clientsOf(engine, database);
   const waitUntil = async (condition: () => boolean) => {
     while (!condition()) {
       signal.throwIfAborted();
@@ -35,14 +53,13 @@ export async function executeDatabaseAction(
   switch (action) {
     case "pause": {
       if (!gate.pause(database)) throw new ConsoleError("already suspended/paused");
-      const isRunning = ({ session }: Client) => session.busy || isUnfinished(session);
       await waitUntil(() => {
         for (const { session, input } of clients())
           session.run(() => input.pausedMessages?.resume(true));
-        return !gate.isPaused(database) || !clients().some(isRunning);
+        return !gate.isPaused(database) || pauseBlockers(engine, database).next().done === true;
       });
-      requirePaused(gate, database);
-      return engine.closeIdle(database);
+      if (gate.isPaused(database)) engine.closeIdle(database);
+      return;
     }
     case "release_servers":
       gate.pause(undefined);

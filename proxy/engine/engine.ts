@@ -19,7 +19,7 @@ import type { PoolEffects } from "../../core/sql/analysis/pool_effects.ts";
 import { withPeerId } from "../../core/wire/peer_keys.ts";
 import type { LoginDeps } from "../auth/startup.ts";
 import type { Client } from "../client/connection/client.ts";
-import type { ConsoleHandler } from "../client/console.ts";
+import type { ConsoleHandler, PeerCommandHandler } from "../client/console.ts";
 import { ClientLogin } from "../client/login/client_login.ts";
 import { LoginDelays } from "../client/login/login_delays.ts";
 import type { OtherEngines } from "../client/signals/other_engines.ts";
@@ -76,6 +76,7 @@ export type EngineOptions = {
   readonly random: Random;
   readonly pid: number;
   readonly console?: ConsoleHandler;
+  readonly peerCommand?: PeerCommandHandler;
   /** Forwards a cancel request to another process. Resolves to whether the key was found. */
   readonly cancelElsewhere?: (key: CancelKey) => Promise<boolean>;
   /** Whether another process of this pgpool may still serve clients. */
@@ -144,6 +145,7 @@ export class Engine implements ProcessServices {
   readonly clusters: Clusters;
   /** Undefined if there is no console. */
   readonly console: ConsoleHandler | undefined;
+  readonly peerCommand: PeerCommandHandler | undefined;
   /** `clock()` at the last tick; cheap enough to read per chunk. */
   coarseNow: number;
   readonly answer: AdminHandler;
@@ -184,6 +186,7 @@ export class Engine implements ProcessServices {
     this.pid = options.pid;
     this.answer = options.answer;
     this.console = options.console;
+    this.peerCommand = options.peerCommand;
     this.redact = options.redact;
     this.#cancelElsewhere = options.cancelElsewhere;
     this.#onDdl = options.onDdl;

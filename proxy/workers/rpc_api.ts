@@ -13,6 +13,7 @@ import type { ActivityCounters } from "../../core/reports/view/activity.ts";
 import type { WorkerReport } from "../../core/reports/view/merged_view.ts";
 import type { StatementView } from "../../core/reports/view/view.ts";
 import type { PoolEffects } from "../../core/sql/analysis/pool_effects.ts";
+import type { CommandMessage } from "../../core/wire/peer_commands.ts";
 import type { Operator } from "../client/console.ts";
 import type { ClientDirectory } from "../client/signals/other_engines.ts";
 import type { SlotRecord } from "../pool/slots/slots.ts";
@@ -71,6 +72,7 @@ export interface WorkerApi extends ClientDirectory {
   quiesce(timeoutMs: number, signal: AbortSignal): Promise<DrainHandle>;
   release(id: number): void;
   act(action: DatabaseAction, database: string | undefined, signal: AbortSignal): Promise<void>;
+  pauseBlockers(database: string | undefined): readonly string[];
   killClient(pid: number): boolean;
   report(detail: ReportDetail): WorkerReport;
   activity(): ActivityCounters;
@@ -105,6 +107,7 @@ export interface MainApi extends Omit<EngineControl, "healthOf">, ClientDirector
     operator: Omit<Operator, "signal">,
     signal: AbortSignal,
   ): Promise<Uint8Array>;
+  peerCommand(message: CommandMessage): Promise<Uint8Array>;
   invalidatePools(effects: PoolEffects): void;
   onDdl(databases: DdlDatabases): void;
   loginEnded(origin: LoginOrigin, succeeded: boolean): void;

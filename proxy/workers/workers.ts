@@ -45,7 +45,14 @@ export type WorkersOptions = {
   readonly builtInPasswords: () => string | undefined;
   readonly handlers: Pick<
     MainApi,
-    "connected" | "suspect" | "lost" | "disagreed" | "checkPrimary" | "log" | "console"
+    | "connected"
+    | "suspect"
+    | "lost"
+    | "disagreed"
+    | "checkPrimary"
+    | "log"
+    | "console"
+    | "peerCommand"
   >;
   readonly readsAllStats: (user: string) => boolean;
   /** Passes on a cancel request for a client that no worker has. */
@@ -62,6 +69,7 @@ const RETRY_MS = 10;
 const EXIT_TIMEOUT_MS = 2000;
 /** Added to a worker's timeout when waiting for its response. */
 const RESPONSE_GRACE_MS = 1000;
+const RELOAD_TIMEOUT_MS = 8000;
 /** Size of each worker's id range for clients without a slot. */
 const IDS_PER_WORKER = 10_000_000;
 
@@ -394,6 +402,19 @@ export class Workers implements ClientService {
     this.#broadcast((calls) => calls.notify("reconfigure", reloaded.config, files, passwords));
   }
 
+  /** Calls are handled in order, so any response confirms the earlier ones. */
+  async confirmReload(): Promise<void> {
+    const confirmations = this.#serving.map(async ({ calls, pid }) => {
+      // A replacement starts with the new configuration.
+      const response = calls.call("ping", []).catch(() => {});
+      if ((await withTimeoutOr<unknown>(response, RELOAD_TIMEOUT_MS, "late")) !== "late") return;
+      throw new PgpoolError(`worker process ${pid} has not applied the new configuration`, {
+        detail: "It does not respond. The other processes have applied it.",
+      });
+    });
+    await Promise.all(confirmations);
+  }
+
   startCold(): void {
     this.#broadcast((calls) => calls.notify("startCold"));
   }
@@ -493,6 +514,17 @@ export class Workers implements ClientService {
       calls.call("act", [action, database], signal).catch(() => {}),
     );
     await Promise.all(all);
+  }
+
+  async pauseBlockers(database: string | undefined): Promise<readonly string[]> {
+    const all = this.#serving.map(({ calls, pid }) =>
+      withTimeoutOr(
+        calls.call("pauseBlockers", [database]).catch(() => []),
+        RESPONSE_GRACE_MS,
+        [`worker process ${pid}: no response`],
+      ),
+    );
+    return (await Promise.all(all)).flat();
   }
 
   async killClient(pid: number): Promise<boolean> {

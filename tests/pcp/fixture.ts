@@ -138,6 +138,7 @@ export class Fixture {
       },
       recoverNode: note("recover"),
       onDatabase: note("database"),
+      onPeers: note("peers"),
       killClient: async (pid) => void this.calls.push(["kill client", pid]),
       checkLocks: async () => {},
       consoleInfo: async () => ({ now: 0, memory: [], hosts: [] }),

@@ -9,7 +9,6 @@ import type { Drained } from "../../../core/failover/transitions/control.ts";
 import type { DatabaseAction } from "../../../core/reports/console/command.ts";
 import type { StatementBlock } from "../../../core/reports/console/statement_blocks.ts";
 import type { ClientService } from "../../../proxy/engine/client_service.ts";
-import { requirePaused } from "../../../proxy/engine/database_actions.ts";
 import type { Change, Channel } from "./handover.ts";
 import type { Predecessor } from "./predecessor.ts";
 
@@ -38,24 +37,16 @@ export class AllClients {
     database: string | undefined,
     signal = neverAborted,
   ): Promise<void> {
-    const { gate } = this.local;
-    const isPausing = action === "pause" && !gate.isPaused(database);
-    const undoPause = () => this.#undoPause(database);
-    if (isPausing) {
-      signal.throwIfAborted();
-      signal.addEventListener("abort", undoPause);
-    }
     await Promise.all([
       this.local.act(action, database, signal),
       this.predecessor?.command({ kind: "act", action, database }, signal),
-    ]).finally(() => signal.removeEventListener("abort", undoPause));
+    ]);
     // Other processes report no errors.
-    if (isPausing || action === "wait_close") signal.throwIfAborted();
-    if (isPausing) requirePaused(gate, database);
+    if (action === "wait_close") signal.throwIfAborted();
   }
 
-  /** For a cancelled PAUSE. `resume` would also end the pauses of individual databases. */
-  #undoPause(database: string | undefined): void {
+  /** Ends one pause. `resume` would also end the pauses of individual databases. */
+  undoPause(database: string | undefined): void {
     const hasNamedPauses = database === undefined && this.local.gate.pausedByName.length > 0;
     this.act(hasNamedPauses ? "withdraw_pause" : "resume", database).catch(() => {});
   }

@@ -21,7 +21,13 @@ export type Pools = {
 
 export type DatabaseEntry = Options<typeof DATABASE_OPTIONS>;
 export type UserEntry = Options<typeof USER_OPTIONS>;
-export type Peer = { readonly host: string; readonly port: number; readonly pool_size?: number };
+export type Peer = {
+  readonly host: string;
+  readonly port: number;
+  readonly pool_size?: number;
+  /** Whether ON PEERS skips it if its host name does not exist. */
+  readonly optional?: "on" | "off";
+};
 
 export const POOLS_SECTIONS = ["databases", "users", "peers"] as const;
 
@@ -124,7 +130,12 @@ const USER_OPTIONS = {
   lazy_transactions: oneOf(["on", "off"] as const),
 };
 
-const PEER_OPTIONS = { host: HOST, port: PORT, pool_size: COUNT };
+const PEER_OPTIONS = {
+  host: HOST,
+  port: PORT,
+  pool_size: COUNT,
+  optional: oneOf(["on", "off"] as const),
+};
 
 /** The valid entries, and an error for each of the others. */
 export type CheckedPools = {

@@ -1,6 +1,9 @@
 /** Parses the PgBouncer-compatible admin console commands. */
 
 import { PgpoolError } from "../../base/errors.ts";
+import { resolvePool } from "../../config/pools/resolve.ts";
+import type { Config } from "../../config/schema.ts";
+import { parseDuration } from "./duration.ts";
 import { type BlockCommand, parseBlockCommand } from "./statement_blocks.ts";
 
 export const consoleShows = [
@@ -31,13 +34,24 @@ export const internalActions = ["withdraw_pause", "release_servers"] as const;
 export type DatabaseAction = (typeof databaseActions | typeof internalActions)[number];
 const needsDatabase: readonly DatabaseAction[] = ["disable", "enable", "kill"];
 
+/** A command with ON PEERS, which runs on this pgpool too. */
+export type PeerCommand = {
+  readonly kind: "peers";
+  readonly action: "pause" | "resume" | "reload";
+  readonly database: string | undefined;
+  readonly durationMs: number | undefined;
+};
+
 export type ConsoleCommand =
+  | PeerCommand
   | { readonly kind: "show"; readonly what: ConsoleShow }
   | {
       readonly kind: "database";
       readonly action: DatabaseAction;
       /** Undefined for all databases. */
       readonly database: string | undefined;
+      /** The time from the start of a PAUSE to its deadline. */
+      readonly durationMs?: number | undefined;
     }
   /** `client` is the `id` column of SHOW CLIENTS. */
   | { readonly kind: "kill_client"; readonly client: number }
@@ -54,6 +68,8 @@ export class ConsoleError extends PgpoolError {
 }
 
 const COMMAND_PATTERN = /^\s*(\w+)(?:\s+("(?:[^"]|"")+"|[^\s;"]+))?\s*(?:;\s*)?$/;
+const CLAUSES_PATTERN =
+  /^\s*(pause|resume|reload)(?:\s+("(?:[^"]|"")+"|[^\s;"]+))??(?:\s+for\s+('[^']*'|"(?:[^"]|"")*"|[^\s;'"]+))?(\s+on\s+peers)?\s*(?:;\s*)?$/i;
 const SET_PATTERN =
   /^\s*set\s+(\w+)(?:\s*=|\s+to\b)\s*('(?:[^']|'')*'|"(?:[^"]|"")*"|[^\s;'"]+)\s*(?:;\s*)?$/i;
 
@@ -62,8 +78,8 @@ const unquote = (text: string, mark: string): string =>
 
 /** @throws PgpoolError */
 export function parseConsoleCommand(text: string): ConsoleCommand {
-  const block = parseBlockCommand(text);
-  if (block !== undefined) return block;
+  const extended = parseBlockCommand(text) ?? parseClauses(text);
+  if (extended !== undefined) return extended;
   const [, key, value = ""] = SET_PATTERN.exec(text) ?? [];
   if (key !== undefined)
     return {
@@ -84,6 +100,46 @@ export function parseConsoleCommand(text: string): ConsoleCommand {
   const command = parseOtherCommand(name, argument?.toLowerCase());
   if (command !== undefined) return command;
   throw new ConsoleError(`invalid command '${text}', use SHOW HELP;`);
+}
+
+/** Undefined unless the command has a valid FOR or ON PEERS clause. */
+function parseClauses(text: string): ConsoleCommand | undefined {
+  const [, verb = "", name, duration, onPeers] = CLAUSES_PATTERN.exec(text) ?? [];
+  const action = verb.toLowerCase() as PeerCommand["action"];
+  if (duration === undefined ? onPeers === undefined : action !== "pause") return undefined;
+  if (action === "reload" && name !== undefined) return undefined;
+  const database = name && unquote(name, '"');
+  const durationMs =
+    duration === undefined ? undefined : parseDuration(unquote(unquote(duration, "'"), '"'));
+  return onPeers === undefined
+    ? { kind: "database", action: "pause", database, durationMs }
+    : { kind: "peers", action, database, durationMs };
+}
+
+export type CommandArguments = {
+  readonly database?: string | undefined;
+  readonly duration?: string | undefined;
+  readonly peers?: boolean | undefined;
+};
+
+/** The inverse of `parseConsoleCommand`, for PCP and HTTP. */
+export function commandText(verb: string, { database, duration, peers }: CommandArguments): string {
+  const quote = (value: string) => `"${value.replaceAll('"', '""')}"`;
+  return [
+    verb,
+    ...(database === undefined ? [] : [quote(database)]),
+    ...(duration === undefined ? [] : ["FOR", quote(duration)]),
+    ...(peers ? ["ON PEERS"] : []),
+  ].join(" ");
+}
+
+export const describeDatabase = (database: string | undefined): string =>
+  database === undefined ? "all databases" : `database "${database}"`;
+
+/** @throws ConsoleError if no client can connect to a database of this name */
+export function requireListed(config: Config, database: string | undefined): void {
+  if (database !== undefined && !resolvePool(config, { database, user: "" }))
+    throw new ConsoleError(`no such database: ${database}`);
 }
 
 function parseOtherCommand(name: string, argument: string | undefined): ConsoleCommand | undefined {
@@ -122,9 +178,9 @@ export const CONSOLE_HELP = `
 \tBLOCK_STATEMENT <query_id> [FOR <duration>] [FORCE]
 \tUNBLOCK_STATEMENT <query_id>
 \tSET <key> = <value>
-\tRELOAD
-\tPAUSE [<db>]
-\tRESUME [<db>]
+\tRELOAD [ON PEERS]
+\tPAUSE [<db>] [FOR <duration>] [ON PEERS]
+\tRESUME [<db>] [ON PEERS]
 \tDISABLE <db>
 \tENABLE <db>
 \tRECONNECT [<db>]

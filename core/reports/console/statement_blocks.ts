@@ -5,6 +5,7 @@ import { PgpoolError } from "../../base/errors.ts";
 import { formatTime, formatTimeWithZone } from "../../base/time.ts";
 import { QUERY_LENGTH_MAX, unparsableFingerprint } from "../../sql/syntax/fingerprint.ts";
 import type { Table } from "../show/table.ts";
+import { parseDuration } from "./duration.ts";
 
 /** These two keep the list within an environment variable, in which `pgpool upgrade` passes it. */
 export const BLOCKS_MAX = 100;
@@ -60,9 +61,6 @@ export class StatementBlocked extends PgpoolError {
 }
 
 export const QUERY_ID_PATTERN = /^[0-9a-fA-F]{16}$/;
-export const DURATION_PATTERN = /^(\d{1,7}) ?(s|min|h|d)?$/;
-const UNIT_MS = { s: 1000, min: 60_000, h: 3_600_000, d: 86_400_000 } as const;
-const DURATION_MS_MAX = 365 * UNIT_MS.d;
 
 const VERB_PATTERN = /^\s*(?:un)?block_statement\b/i;
 const VALUE = String.raw`('[^']*'|"(?:[^"]|"")*"|[^\s;'"]+)`;
@@ -103,15 +101,6 @@ function parseQueryId(text: string): string {
   throw new InvalidBlock(`invalid statement ID "${text}"`, {
     detail:
       "Use the query_id of SHOW pool_statements or SHOW pool_holders, which has 16 hexadecimal digits.",
-  });
-}
-
-function parseDuration(text: string): number {
-  const [, count, unit = "s"] = DURATION_PATTERN.exec(text) ?? [];
-  const ms = Number(count) * UNIT_MS[unit as keyof typeof UNIT_MS];
-  if (ms > 0 && ms <= DURATION_MS_MAX) return ms;
-  throw new InvalidBlock(`invalid duration "${text}"`, {
-    detail: 'Use a value from 1s to 365d. Valid units are "s", "min", "h" and "d".',
   });
 }
 

@@ -32,9 +32,13 @@ async function get(path: string): Promise<unknown> {
 }
 
 /** Resolves to the warnings of the action. */
-async function post(action: ActionName, input: unknown): Promise<readonly string[]> {
+async function post(
+  action: ActionName,
+  input: unknown,
+  signal: AbortSignal | null = null,
+): Promise<readonly string[]> {
   const headers = { "content-type": "application/json" };
-  const init = { method: "POST", headers, body: JSON.stringify(input) };
+  const init = { method: "POST", headers, body: JSON.stringify(input), signal };
   const document = await read(await fetch(`${location.origin}/api/${action}`, init));
   return (document as { readonly warnings?: readonly string[] }).warnings ?? [];
 }
@@ -124,8 +128,12 @@ export function confirmAction<N extends ActionName>(
     };
     void updateProgress();
     const timer = setInterval(() => void updateProgress(), 1000);
+    // Closing the request cancels a pending PAUSE. Node commands continue.
+    const closed = new AbortController();
+    if (confirmation.action === "pause")
+      dialog.addEventListener("close", () => closed.abort(), { once: true });
     try {
-      showWarnings(await post(confirmation.action, confirmation.input));
+      showWarnings(await post(confirmation.action, confirmation.input, closed.signal));
       status.textContent = "Done.";
       cancelButton.textContent = "Close";
       cancelButton.focus();

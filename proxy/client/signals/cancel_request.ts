@@ -1,5 +1,6 @@
 /** Handles a CancelRequest, which a load balancer may have sent to the wrong pgpool. */
 import type { Log } from "../../../core/base/ports.ts";
+import { decodeCommandMessage } from "../../../core/wire/peer_commands.ts";
 import { decodeForwarded, matchesPeerId } from "../../../core/wire/peer_keys.ts";
 import { decodePeerMessage, encodePeerResponse } from "../../../core/wire/peer_signals.ts";
 import type { CancelKey } from "../../server/cancel_keys.ts";
@@ -20,6 +21,11 @@ export async function handleCancelRequest(
   const message = forwarded && decodePeerMessage(forwarded);
   if (message !== undefined) {
     conn.send(encodePeerResponse(await respondToPeer(engine, processId, message, log)));
+    return;
+  }
+  const command = forwarded && decodeCommandMessage(forwarded);
+  if (command !== undefined && engine.peerCommand !== undefined) {
+    conn.send(await engine.peerCommand(command));
     return;
   }
   if (engine.config.log_client_messages)

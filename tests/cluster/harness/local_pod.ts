@@ -103,7 +103,7 @@ export async function startPod(scope: Scope, options: PodOptions) {
   const localPaths = (text: string) => text.replace(mounts, (path) => join(scope.dir, root, path));
   // Peers that do not run are dropped, so that no name is looked up in DNS.
   const localPeers = (text: string) =>
-    text.replace(/^(\d+) = host=(\S+) port=(\d+)$/gm, (_, id, host, port) => {
+    text.replace(/^(\d+) = host=(\S+) port=(\d+) optional=on$/gm, (_, id, host, port) => {
       const hostOf = (index: number) => `${metadata.name}-${index + 1}.${spec.serviceName}`;
       const peer = addresses.find((_, index) => hostOf(index) === host);
       return peer ? `${id} = host=127.0.0.1 port=${localPort(port, peer)}` : "";

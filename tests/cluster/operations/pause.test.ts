@@ -86,6 +86,25 @@ for (const [mode, config] of Object.entries(modes)) {
 
 for (const mode of ["session", "transaction"]) {
   test(
+    `${mode}: PAUSE waits for the write of a client that has sent Terminate`,
+    withFixture({ pool_mode: mode }, async ({ primary, user, connect, operator }) => {
+      const client = await connect();
+      const server = { host: primary.host, port: primary.port };
+      await RawClient.session(server, { user: "postgres", database: "test" }, async (locker) => {
+        await locker.rows(`BEGIN; LOCK ${user} IN SHARE MODE`);
+        client.send(...statement(`INSERT INTO ${user} VALUES (1)`), sync, frame("X"));
+        await untilWaiting(primary);
+        client.destroy();
+        const { errors } = await operator.query("PAUSE FOR 1s");
+        expect(errors).toMatchObject([{ D: expect.stringContaining("Waited for") }]);
+        await locker.rows("COMMIT");
+      });
+      await operator.rows("PAUSE");
+      expect(await primary.value(`SELECT count(*) FROM ${user}`)).toBe("1");
+    }),
+  );
+
+  test(
     `${mode}: a client whose statement waits for RESUME is shown as waiting`,
     withFixture({ pool_mode: mode }, async ({ connect, operator, untilPool }) => {
       const client = await connect();

@@ -177,7 +177,7 @@ pools.ini: |
   [peers]
   {{- /* A cancel key selects one of 16 peers. Listing all 16 lets the release scale without a restart. */}}
   {{- range $index := until (int (max 16 .Values.replicaCount)) }}
-  {{ add1 $index }} = host={{ $name }}-{{ add1 $index }}.{{ $name }}-peers port=9999
+  {{ add1 $index }} = host={{ $name }}-{{ add1 $index }}.{{ $name }}-peers port=9999 optional=on
   {{- end }}
 {{- end }}
 

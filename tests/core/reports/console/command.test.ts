@@ -1,5 +1,5 @@
 import { expect, test } from "bun:test";
-import { parseConsoleCommand } from "../../../../core/reports/console/command.ts";
+import { commandText, parseConsoleCommand } from "../../../../core/reports/console/command.ts";
 
 test("commands are case-insensitive, and names keep their case", () => {
   expect(parseConsoleCommand("show clients;")).toEqual({ kind: "show", what: "clients" });
@@ -32,6 +32,37 @@ test("an unknown command or a missing database is rejected", () => {
     expect(() => parseConsoleCommand(text)).toThrow("a database is required");
   }
 });
+
+test.each([
+  ["PAUSE FOR 30s", "database", "pause", undefined, 30_000],
+  ["pause App for '2 min';", "database", "pause", "App", 120_000],
+  ["PAUSE for", "database", "pause", "for", undefined],
+  ["PAUSE for FOR 1", "database", "pause", "for", 1000],
+  ["PAUSE on ON PEERS", "peers", "pause", "on", undefined],
+  ["PAUSE FOR 1h ON PEERS", "peers", "pause", undefined, 3_600_000],
+  ['PAUSE "a ON PEERS"', "database", "pause", "a ON PEERS", undefined],
+  ["RESUME app ON PEERS ;", "peers", "resume", "app", undefined],
+  ["reload on peers", "peers", "reload", undefined, undefined],
+  [
+    commandText("PAUSE", { database: 'a"b', duration: "5 s", peers: true }),
+    "peers",
+    "pause",
+    'a"b',
+    5000,
+  ],
+])("parses %s", (text, kind, action, database, durationMs) => {
+  expect<unknown>(parseConsoleCommand(text)).toEqual({ kind, action, database, durationMs });
+});
+
+test.each([
+  "RESUME FOR 5s",
+  "RELOAD app ON PEERS",
+  "KILL app ON PEERS",
+  "PAUSE FOR 0",
+  "PAUSE FOR soon",
+])("rejects %s", (text) =>
+  expect(() => parseConsoleCommand(text)).toThrow(/^invalid (command|duration)/),
+);
 
 test.each([
   ["SET Key=5", "5"],
