@@ -49,7 +49,13 @@ export async function chooseReplication(
     (await setting("cluster_name")) ||
     DEFAULT_NAME;
   const login =
-    own.size > 0 ? withServerAddress(own, primary.host, primary.port) : primary.conninfo;
+    own.size > 0
+      ? await withWorkingPassword(
+          programs,
+          withServerAddress(own, primary.host, primary.port),
+          primary,
+        )
+      : primary.conninfo;
   const syncsSlots = primary.major >= 17 && (await setting("sync_replication_slots")) === "on";
   const dbname = syncsSlots ? primary.conninfo.get("dbname") : undefined;
   const conninfo = new Map(withDefaultDbname(login, dbname)).set("application_name", name);
@@ -57,6 +63,23 @@ export async function chooseReplication(
     formatConninfo(conninfo) === formatConninfo(own) && slot === ownSlot && port === ownPort;
   return { conninfo, name, slot, isCurrent };
 }
+
+/** The stored password may have been changed since this server last was a standby. */
+async function withWorkingPassword(
+  programs: Programs,
+  own: Conninfo,
+  { conninfo: given }: Primary,
+): Promise<Conninfo> {
+  const password = given.get("password");
+  if (!password || !own.has("password") || own.get("user") !== given.get("user")) return own;
+  return await identifySystem(programs, own).then(
+    () => own,
+    () => new Map(own).set("password", password),
+  );
+}
+
+const identifySystem = (programs: Programs, conninfo: Conninfo) =>
+  programs.query(replicationLogin(conninfo).set("replication", "true"), "IDENTIFY_SYSTEM");
 
 /** Like the WAL receiver, looks up the password file entry for the database "replication". */
 export const replicationLogin = (conninfo: Conninfo): Map<string, string> =>
@@ -66,8 +89,7 @@ export async function testReplicationLogin(
   programs: Programs,
   { conninfo }: Replication,
 ): Promise<void> {
-  const login = replicationLogin(conninfo).set("replication", "true");
-  await programs.query(login, "IDENTIFY_SYSTEM").catch((error: unknown) => {
+  await identifySystem(programs, conninfo).catch((error: unknown) => {
     throw new RejoinFailed("could not open a replication connection to the primary", {
       detail: errorOutput(error),
       hint: "Check the primary's pg_hba.conf, and this server's primary_conninfo if it has one.",
