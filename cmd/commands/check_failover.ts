@@ -16,6 +16,7 @@ import {
 import { STUCK_PROMOTION_HINT } from "../../core/failover/promotion/promotion_limits.ts";
 import { slotAdvice } from "../../core/failover/replication/slot_faults.ts";
 import type { SlotServer } from "../../core/failover/replication/slots.ts";
+import { loginFault } from "../../core/failover/replication/standby_logins.ts";
 import {
   promotionLogin,
   queryPrimaryInfo,
@@ -24,6 +25,10 @@ import {
 } from "../../proxy/failover/promotion/promotion_queries.ts";
 import { hasPendingPromotion } from "../../proxy/failover/promotion/promotion_replay.ts";
 import { queryServer } from "../../proxy/failover/promotion/switchover_queries.ts";
+import {
+  LOGIN_TEST_TIMEOUT_MS,
+  testLogins,
+} from "../../proxy/failover/replication/login_queries.ts";
 import { querySlotServer } from "../../proxy/failover/replication/slot_queries.ts";
 import type { Backend } from "../../proxy/server/backend.ts";
 import { queryRows } from "../../proxy/server/backend_query.ts";
@@ -79,6 +84,7 @@ async function checkPromotion(deps: ProbeDeps): Promise<readonly Advice[]> {
     ...pending,
     ...failures,
     ...servers.filter(({ isWalStalled }) => isWalStalled).map(walStallAdvice),
+    ...(await checkReplicationLogins(deps, servers)),
     ...assessFailover(deps.config(), servers),
     ...checkSlots(deps.config(), servers),
   ];
@@ -106,6 +112,35 @@ async function detectWalStall(backend: Backend): Promise<boolean> {
     sample = await queryWalActivity(backend);
   }
   return false;
+}
+
+async function checkReplicationLogins(
+  deps: ProbeDeps,
+  servers: readonly CheckedServer[],
+): Promise<readonly Advice[]> {
+  const [primary, rival] = servers.filter(({ primaryInfo }) => primaryInfo !== undefined);
+  if (primary === undefined || rival !== undefined) return [];
+  const members = servers.filter((each) => each.systemIdentifier === primary.systemIdentifier);
+  const scope = { primary: primary.node, nodes: members.map(({ node }) => node) };
+  const config = deps.config();
+  const limit = { timeoutMs: LOGIN_TEST_TIMEOUT_MS, signal: new AbortController().signal };
+  const advice: Advice[] = [];
+  // One at a time, because each test uses one of the target's max_wal_senders.
+  for (const { node } of members.filter((each) => each !== primary && each.mayDisconnect)) {
+    try {
+      const tests = await withBackend(deps, node, promotionLogin(config), limit, (backend) =>
+        testLogins(backend, config, scope),
+      );
+      for (const { message, detail, hint } of tests
+        .flatMap((each) => each.failure ?? [])
+        .map(loginFault))
+        advice.push({ impact: "failover", message: `${message}: ${detail}`, fix: hint ?? "" });
+    } catch (error) {
+      const message = `could not test the replication logins of node ${node}: ${reasonOf(error)}`;
+      advice.push({ impact: "monitoring", message, fix: "" });
+    }
+  }
+  return advice;
 }
 
 function checkSlots(config: Config, servers: readonly CheckedServer[]): readonly Advice[] {

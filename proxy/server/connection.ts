@@ -26,6 +26,7 @@ import type { Backend, BackendAddress, BackendDeps, BackendLogin } from "./backe
 import { openBackend } from "./backend_login.ts";
 import { queryRows } from "./backend_query.ts";
 import { BackendTlsFailed } from "./backend_tls.ts";
+import { pgpassLoginOf } from "./passwords/login.ts";
 import { PasswordUnavailable } from "./passwords/unavailable.ts";
 
 export type ProbeDeps = {
@@ -169,6 +170,29 @@ export function backendLoginOf(
   ]);
   const startup = encodeFrontend({ kind: "StartupMessage", major: 3, minor: 0, parameters });
   return { startup, user, secretFor: async () => secretOf(deps, login) };
+}
+
+/** The password that `login` would try first on this node. Undefined if pgpool has none, or only a hash. */
+export async function clearPasswordOf(
+  deps: ProbeDeps,
+  node: NodeId,
+  login: InternalLogin,
+): Promise<string | undefined> {
+  try {
+    let secret: BackendSecret | undefined = secretOf(deps, login);
+    if (secret.kind === "external") {
+      const backendDeps = deps.backendDeps();
+      const key = pgpassLoginOf(backendDeps, deps.addressOf(node), backendLoginOf(deps, login));
+      const first = await backendDeps.passwordSource?.candidates(key).next();
+      if (first?.value !== undefined) return first.value;
+      secret = secret.fallback;
+    }
+    return secret?.kind === "clear" ? Buffer.from(secret.password).toString() : undefined;
+  } catch (error) {
+    if (error instanceof AuthenticationFailed || error instanceof PasswordUnavailable)
+      return undefined;
+    throw error;
+  }
 }
 
 /** The configured password if any, else the password file or command, else pool_passwd. */

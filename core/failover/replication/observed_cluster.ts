@@ -42,6 +42,8 @@ export type ObservedServer = Lineage &
     readonly syncCount: number | undefined;
     /** Undefined if pgpool may not run ALTER SYSTEM. */
     readonly syncSetting: SynchronousSetting | undefined;
+    /** Changes when a replication login may have a new result. Undefined if pgpool cannot test one. */
+    readonly loginVersion?: string | undefined;
   };
 
 export type Member = {

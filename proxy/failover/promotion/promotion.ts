@@ -52,6 +52,7 @@ import { acceptsWrites } from "../../server/server_probes.ts";
 import type { LastPrimary } from "../primary/last_primary.ts";
 import { PRIMARY_LEASE_MS } from "../primary/primary_lease.ts";
 import { PrimaryMonitor } from "../primary/primary_monitor.ts";
+import { LoginMonitor } from "../replication/login_monitor.ts";
 import { Reconciler } from "../replication/reconciler.ts";
 import { createSlot, disconnect } from "../replication/standby_config.ts";
 import { backendAt } from "../servers/backend_lookup.ts";
@@ -158,7 +159,8 @@ export class Promotion {
       ports.reportWalStall,
     );
     this.#synchronous = new SynchronousStandbys(servers, ports.synchronousStore);
-    this.#reconciler = new Reconciler(servers, this.#synchronous, ports.isRefused);
+    const logins = new LoginMonitor(ports.deps, this.#stop.signal);
+    this.#reconciler = new Reconciler(servers, this.#synchronous, logins, ports.isRefused);
   }
 
   start(): void {

@@ -158,8 +158,7 @@ export const removeJournal = (backend: Backend, journal: Journal): Promise<void>
 const isCurrent = (journal: Journal): string => `grep -qsx "${journalHeader(journal)}" ${JOURNAL}`;
 
 /** The comment explains the restart in the server log. */
-export async function runProgram(backend: Backend, command: string, stdin?: string): Promise<void> {
-  const rows = stdin === undefined ? "SELECT WHERE false" : `SELECT ${literal(stdin)}`;
-  const copy = `COPY (${rows}) TO PROGRAM ${literal(command)}`;
+async function runProgram(backend: Backend, command: string): Promise<void> {
+  const copy = `COPY (SELECT WHERE false) TO PROGRAM ${literal(command)}`;
   await queryRows(backend, `/* pgpool switchover */ ${copy}`);
 }

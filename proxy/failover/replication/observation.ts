@@ -8,6 +8,7 @@ import { queryRows } from "../../server/backend_query.ts";
 import { reportOf } from "../promotion/promotion_queries.ts";
 import { backendAt } from "../servers/backend_lookup.ts";
 import { querySynchronousSetting } from "../synchronous/synchronous_queries.ts";
+import { queryLoginVersion } from "./login_queries.ts";
 import { querySlotServer } from "./slot_queries.ts";
 import { queryConninfo, queryRole } from "./standby_config.ts";
 
@@ -37,6 +38,7 @@ export async function observe(
     ...{ systemIdentifier, timeline, syncNames },
     syncCount: syncCount === undefined ? undefined : Number(syncCount),
     syncSetting: mayAlterSystem === "t" ? await querySynchronousSetting(backend) : undefined,
+    loginVersion: report.mayDisconnect ? await queryLoginVersion(backend) : undefined,
   };
   if (!inRecovery) return { ...server, standby: undefined };
   const conninfo = await queryConninfo(backend);

@@ -18,6 +18,7 @@ import { dropSlots } from "../promotion/switchover_queries.ts";
 import { backendAt } from "../servers/backend_lookup.ts";
 import type { SynchronousStandbys } from "../synchronous/synchronous_standbys.ts";
 import { FaultLog } from "./fault_log.ts";
+import type { LoginMonitor } from "./login_monitor.ts";
 import { observe } from "./observation.ts";
 import {
   clearStandbySlots,
@@ -41,6 +42,7 @@ type DueStep = { readonly since: number; attempts: number; retryAt: number; erro
 export class Reconciler {
   readonly #servers: ServerAccess;
   readonly #synchronous: SynchronousStandbys;
+  readonly #logins: LoginMonitor;
   readonly #isRefused: (node: NodeId) => Promise<boolean>;
   readonly #faults: FaultLog;
   #due = new Map<string, DueStep>();
@@ -53,10 +55,12 @@ export class Reconciler {
   constructor(
     servers: ServerAccess,
     synchronous: SynchronousStandbys,
+    logins: LoginMonitor,
     isRefused: (node: NodeId) => Promise<boolean>,
   ) {
     this.#isRefused = isRefused;
     this.#synchronous = synchronous;
+    this.#logins = logins;
     this.#servers = servers;
     this.#faults = new FaultLog(servers.log);
   }
@@ -112,8 +116,8 @@ export class Reconciler {
     if (!isCurrent()) return;
     this.#recordSlots(cluster);
     const faults = await this.#repair(cluster, isCurrent);
-    if (isCurrent())
-      this.#faults.update([...faults, ...replicationFaults(cluster)], performance.now());
+    faults.push(...this.#logins.faults, ...replicationFaults(cluster));
+    if (isCurrent()) this.#faults.update(faults, performance.now());
   }
 
   /** Returns what prevents a repair. */
@@ -126,7 +130,9 @@ export class Reconciler {
     }
     await this.#executeAll(result.steps, isCurrent);
     if (isCurrent()) await this.unblock(standbysToUnblock(cluster));
-    return await this.#synchronous.reconcile(cluster, isCurrent);
+    const faults = await this.#synchronous.reconcile(cluster, isCurrent);
+    if (isCurrent()) this.#logins.update(cluster, isCurrent);
+    return faults;
   }
 
   async #observe(

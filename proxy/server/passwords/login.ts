@@ -51,7 +51,7 @@ export async function withExternalPassword(
 /** The length and the protocol version. */
 const STARTUP_HEADER_SIZE = 8;
 
-function pgpassLoginOf(
+export function pgpassLoginOf(
   deps: BackendDeps,
   address: BackendAddress,
   { startup, user }: BackendLogin,

@@ -10,6 +10,7 @@ import {
   superuser,
   testNeeding,
 } from "../harness/harness.ts";
+import { rejoin } from "../harness/rejoin.ts";
 
 const test = await testNeeding("postgres (system)", "dist/pgpool");
 
@@ -70,6 +71,51 @@ test("synchronous standbys stay recorded while they reconnect, but not for long"
     // Only pgpool can make the standbys reconnect in time.
     { settings: { wal_retrieve_retry_interval: "10min" } },
   ));
+
+test("a changed replication password is reported, and replaced once pgpool has it", async () => {
+  await using scope = new Scope();
+  const hba = [
+    "host replication all 127.0.0.1/32 scram-sha-256",
+    "host all all 127.0.0.1/32 trust",
+  ];
+  const primary = await Postgres.create(scope, { hba, settings: { wal_log_hints: "on" } });
+  const alterRole = (options: string) => primary.sql(`ALTER ROLE ${superuser} ${options}`);
+  const conninfo = (name: string) =>
+    `host=127.0.0.1 port=${primary.port} user=${superuser} password=hunter1 application_name=${name}`;
+  await alterRole("PASSWORD 'hunter1'");
+  const standby = (name: string) =>
+    primary.createStandby({ primary_conninfo: conninfo(name), log_statement: "all" });
+  const [first, second] = [await standby("server1"), await standby("server2")];
+  // As on a primary that was a standby before.
+  primary.configure({ primary_conninfo: conninfo("server0") });
+  const strict = { ...config, synchronous_mode: "strict" };
+  await withPgpool(scope, [primary, first, second], strict, async ({ pgpool }) => {
+    await pgpool.logged(/timeline 1: server1, server2/, deadlineMs);
+    await second.setHba(hba.slice(1));
+    await pgpool.logged(/node 1 cannot log in to node 2 for replication\n.*pg_hba/, deadlineMs);
+    await second.setHba(hba);
+    await pgpool.logged(/resolved: node 1 cannot log in to node 2/, deadlineMs);
+
+    await alterRole("PASSWORD 'hunter2'");
+    const rejected = /node 2 cannot log in to node 0 for replication.*\n?.*password authentication/;
+    await pgpool.logged(rejected, deadlineMs);
+    const doctor = await run(pgpool, "doctor");
+    expect(doctor).toMatchObject({ code: 1, stdout: expect.stringMatching(rejected) });
+    expect(first.log()).not.toContain("hunter");
+    pgpool.reload({ recovery_password: "hunter2" });
+    await pgpool.logged(/resolved: node 2 cannot log in to node 0/, deadlineMs);
+
+    // This time the primary stops before pgpool has the password.
+    await alterRole("PASSWORD 'secret'");
+    await primary.stop();
+    await pgpool.logged(/node 1 is promoted/, deadlineMs);
+    pgpool.reload({ recovery_password: "secret" });
+    await pgpool.logged(/timeline 2: server2/, deadlineMs);
+    await pgpool.sql("CREATE TABLE committed ()");
+    expect(await rejoin(primary.dataDir, [first])).toMatchObject({ code: 0 });
+    expect(pgpool.log() + doctor.stdout).not.toMatch(/hunter|secret/);
+  });
+});
 
 test("paused replay is reported with its cause, with any failover method", async () => {
   await using scope = new Scope();
