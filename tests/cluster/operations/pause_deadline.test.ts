@@ -15,6 +15,7 @@ import {
   runCommand,
   Scope,
 } from "../harness/harness.ts";
+import { WatchdogCluster } from "../harness/watchdog_cluster.ts";
 import { workersOf } from "../harness/worker_processes.ts";
 
 const scope = new Scope();
@@ -176,4 +177,25 @@ test("an unreachable peer is named, and nobody is paused", async () => {
   expect((await errorOf(operator, "PAUSE ON PEERS"))?.M).toMatch(/^PAUSE failed on peer 3 /);
   for (const pgpool of [first, second])
     expect(await isPaused(await operatorOf(pgpool))).toBe(false);
+});
+
+test("the nodes of a watchdog cluster are peers", async () => {
+  await using own = new Scope();
+  const cluster = await WatchdogCluster.create(own, {
+    backends: [primary],
+    config: { wd_authkey: "secret" },
+  });
+  await cluster.start();
+  await cluster.untilAgreed();
+  for (const { pgpool } of cluster.nodes) await pgpool.untilServing();
+  // A plain resume fails unless that pgpool is paused.
+  const steps = [
+    [0, "pause --duration 1min --peers"],
+    [1, "reload_config --peers"],
+    [0, "resume"],
+    [1, "resume"],
+    [2, "resume"],
+  ] as const;
+  for (const [id, command] of steps)
+    expect(await cluster.nodes[id]?.pgpool.pcp(command.split(" "))).toMatchObject({ code: 0 });
 });

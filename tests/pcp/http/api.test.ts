@@ -97,6 +97,21 @@ test("a switchover and its dry run return their warnings", async () => {
   expect(dryRuns).toEqual([true, false]);
 });
 
+test("pause takes a duration, and pause, resume and reload_config can cover peers", async () => {
+  const fixture = new Fixture();
+  const post = postTo(fixture);
+  expect((await post("pause", { duration: "soon" })).status).toBe(400);
+  await post("pause", { duration: "30s" });
+  await post("pause", { duration: "1min", peers: true });
+  for (const name of ["reload_config", "resume"]) await post(name, { peers: true });
+  expect(fixture.calls[0]?.[4]).toBe(30_000);
+  expect(fixture.calls.slice(1).map((call) => call[1])).toMatchObject([
+    { action: "pause", durationMs: 60_000 },
+    { action: "reload" },
+    { action: "resume" },
+  ]);
+});
+
 test("a pause is cancelled with its request", async () => {
   const fixture = new Fixture();
   const headers = { "content-type": "application/json" };
