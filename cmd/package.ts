@@ -79,7 +79,12 @@ function stageCommonFiles(): void {
   const sample = (name: string) => readFileSync(join(root, "samples", name));
   const license = readFileSync(join(root, "LICENSE"));
   write("opt/pgpool/LICENSE", license);
-  for (const file of ["pgpool.service", "grafana_dashboard.json", "prometheus_alerts.yaml"]) {
+  for (const file of [
+    "pgpool.service",
+    "postgresql_rejoin.conf",
+    "grafana_dashboard.json",
+    "prometheus_alerts.yaml",
+  ]) {
     write(`opt/pgpool/share/${file}`, sample(file));
   }
   write("lib/systemd/system/pgpool.service", sample("pgpool.service"));

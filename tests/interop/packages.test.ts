@@ -201,6 +201,10 @@ debianTest(
     expectNotices(join(machine, "opt/pgpool/share/doc/pgpool"));
     expectNotices(join(machine, "usr/share/doc/pgpool-ts"));
     expect(readFileSync(join(folder, "share/pgpool.service"), "utf8")).toContain("ExecStart=");
+    for (const prefix of [folder, join(machine, "opt/pgpool")]) {
+      const dropIn = readFileSync(join(prefix, "share/postgresql_rejoin.conf"), "utf8");
+      expect(dropIn).toContain("ExecStartPre=/opt/pgpool/bin/pgpool rejoin");
+    }
   },
   300_000,
 );
