@@ -4,7 +4,7 @@
 #   follow_primary_command = '/etc/pgpool/follow_primary.sh %d %h %p %D %m %H %M %P %r %R'
 #
 # Runs after a failover for each node that must follow the new primary. A running standby is
-# rewound if necessary, repointed and reattached; if that fails, online recovery rebuilds it.
+# rewound if necessary, repointed, and attached once it streams. Otherwise online recovery rebuilds it.
 # A stopped node, such as the old primary, is skipped: find the cause of the failure, then run
 # pcp_recovery_node.
 # samples/README.md lists the prerequisites. Override settings in scripts.conf in this directory.
@@ -31,6 +31,7 @@ conf=$(dirname "$0")/scripts.conf && [ -r "$conf" ] && . "$conf"
 : "${PCP_HOST:=localhost}"
 : "${PCP_PORT:=9898}"
 : "${PCP_USER:=pgpool}"                     # its password is in ~/.pcppass
+: "${STREAM_TIMEOUT:=30}"                   # seconds that a standby may neither stream nor replay
 : "${SSH:=ssh -T -o BatchMode=yes -o ConnectTimeout=10}"
 PATH=$PCP_BIN:$PATH:$PG_BIN
 
@@ -40,6 +41,33 @@ quote() { printf "'%s'" "$(printf '%s' "$1" | sed "s/'/'\\\\''/g")"; }
 # SSH includes options, so word splitting is intended.
 # shellcheck disable=SC2086
 on_node() { $SSH "$PG_OS_USER@$host" "$1"; }
+query() { psql -h "$1" -p "$2" -U "$PG_SUPERUSER" -d postgres -w -XqAt -c "$3"; }
+
+# A server that has diverged starts and accepts connections, but never streams the new timeline.
+# Exits if the server cannot be judged, since a rebuild would destroy its data.
+await_streaming() {
+  timeline=$(query "$primary_host" "$primary_port" \
+    "SELECT substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8)") || exit 1
+  idle=0 previous=
+  while [ "$idle" -lt "$STREAM_TIMEOUT" ]; do
+    state=$(query "$host" "$port" "SELECT CASE
+      WHEN EXISTS (SELECT FROM pg_stat_wal_receiver WHERE status = 'streaming'
+        AND received_tli = x'$timeline'::int AND latest_end_lsn IS NOT NULL) THEN 'streaming'
+      WHEN EXISTS (SELECT FROM pg_stat_activity WHERE wait_event = 'RecoveryApplyDelay') THEN 'delayed'
+      ELSE pg_last_wal_replay_lsn()::text END") || state=unreachable
+    [ "$state" != streaming ] || return 0
+    if [ "$state" = "$previous" ]; then idle=$((idle + 1)); else idle=0; fi
+    previous=$state
+    sleep 1
+  done
+  case $state in
+    delayed | unreachable)
+      log "node $id is $state, and stays detached: attach it once it streams"
+      exit 1
+      ;;
+  esac
+  return 1
+}
 
 pg_ctl="$(quote "$PG_BIN/pg_ctl") -D"
 stop="$pg_ctl $(quote "$data") -w -m fast stop"
@@ -54,7 +82,7 @@ if ! on_node "$pg_ctl $(quote "$data") status" > /dev/null; then
 fi
 log "node $id on $host will follow node $primary_id on $primary_host"
 
-psql -h "$primary_host" -p "$primary_port" -U "$PG_SUPERUSER" -d postgres -w -qAt -c "
+query "$primary_host" "$primary_port" "
   SELECT pg_create_physical_replication_slot('$slot')
   WHERE NOT EXISTS (SELECT 1 FROM pg_replication_slots WHERE slot_name = '$slot')" > /dev/null || {
   log "could not create a replication slot on $primary_host"
@@ -77,10 +105,10 @@ if on_node "set -e
   sed -i -E '/^(port|primary_conninfo|primary_slot_name|recovery_target_timeline) /d' postgresql.auto.conf
   printf '%s\n' $(quote "$settings") >> postgresql.auto.conf
   touch standby.signal
-  $start"; then
+  $start" && await_streaming; then
   command=pcp_attach_node
 else
-  log "node $id could not be rewound or started: rebuilding it"
+  log "node $id could not be rewound, did not start or does not stream: rebuilding it"
   on_node "$stop" > /dev/null 2>&1
   command=pcp_recovery_node
 fi

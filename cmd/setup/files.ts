@@ -273,7 +273,7 @@ export const failoverScript = (plan: SetupPlan): string =>
     `${plan.postgresBin}/pg_ctl -D "$new_main_dir" promote`,
   )}`;
 
-/** follow_primary_command: points a running standby to the new primary, and attaches it. */
+/** follow_primary_command: points a running server to the new primary, and attaches it once it streams. */
 export const followPrimaryScript = (plan: SetupPlan): string =>
   `${scriptHead(plan, "Run by pgpool for each standby after a failover: %d %h %p %D %m %H %M %P %r %R")}${lines(
     "node=$1 port=$3 data=$4 new_host=$6 new_port=$9",
@@ -296,8 +296,27 @@ export const followPrimaryScript = (plan: SetupPlan): string =>
       : []),
     'touch "$data/standby.signal"',
     `${plan.postgresBin}/pg_ctl -D "$data" -w -l ${plan.dir}/log/data$node.log start || { pcp pcp_recovery_node; exit; }`,
-    "pcp pcp_attach_node",
+    ...attachOrRebuild(plan),
   )}`;
+
+/** A server that has diverged starts and accepts connections, but never streams the new timeline. */
+const attachOrRebuild = ({ postgresBin, user }: SetupPlan): readonly string[] => [
+  `query() { ${postgresBin}/psql -XAtw -h localhost -p "$1" -U ${user} -d postgres -c "$2"; }`,
+  'timeline=$(query "$new_port" "SELECT substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8)") || exit 1',
+  `fork=$(query "$new_port" "SELECT pg_read_file('pg_wal/$timeline.history', 0, 1000000, true)" | awk 'NF { lsn = $2 } END { print lsn }')`,
+  "for _ in $(seq 150); do",
+  '  case $(query "$port" "SELECT CASE',
+  `      WHEN received_tli = x'$timeline'::int AND status = 'streaming' AND latest_end_lsn IS NOT NULL THEN 'streaming'`,
+  `      WHEN received_tli < x'$timeline'::int AND pg_last_wal_replay_lsn() > NULLIF('$fork', '')::pg_lsn THEN 'diverged'`,
+  '    END FROM pg_stat_wal_receiver") in',
+  "    streaming) pcp pcp_attach_node; exit ;;",
+  "    diverged) break ;;",
+  "  esac",
+  "  sleep 0.1",
+  "done",
+  'echo "$(date): node $node does not stream from the new primary: rebuilding it"',
+  "pcp pcp_recovery_node",
+];
 
 /** Sets the port in a copy of another server, or in a server after pg_rewind. */
 const setPort = (data: string): string =>

@@ -5,6 +5,7 @@
  */
 import { expect, test } from "bun:test";
 import {
+  appendFileSync,
   copyFileSync,
   existsSync,
   mkdirSync,
@@ -239,6 +240,16 @@ scriptTest(
     expect(await ask(fixture, 1, slots)).toContain("pgpool_node2");
     await ask(fixture, 1, "CREATE TABLE later AS SELECT count(*) FROM kept");
     await eventually(() => ask(fixture, 2, "SELECT 'later'::regclass"));
+
+    // A standby that starts but does not stream is rebuilt instead of attached.
+    appendFileSync(join(fixture.etc, "scripts.conf"), "STREAM_TIMEOUT=1\n");
+    await ask(fixture, 1, "ALTER ROLE repl NOLOGIN");
+    expect((await follow(2)).stdout).toContain("does not stream");
+    expect(fixture.stubs.calls().filter((call) => call.startsWith("pcp_"))).toEqual([
+      "pcp_recovery_node -w -h localhost -p 9898 -U pgpool -n 2",
+    ]);
+    await ask(fixture, 1, "ALTER ROLE repl LOGIN");
+    await script(fixture, "pgpool_remote_start", [host, fixture.nodes[2]?.data ?? ""]);
 
     // where pg_rewind fails it is to be copied again; who refuses that says so, and ends with 0
     for (const name of ["no_rewind", "refused"]) writeFileSync(join(scope.dir, name), "");

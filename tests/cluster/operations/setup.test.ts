@@ -9,6 +9,7 @@ import {
   freePorts,
   mustRun,
   occupy,
+  ourBinary,
   runCommand,
   Scope,
   testNeeding,
@@ -135,6 +136,37 @@ systemTest(
     await mustRun([join(dir, "shutdownall")]);
     await mustRun([join(dir, "startall")]);
     await eventually(async () => (await rows(scope, port + 3, "SELECT n FROM t")).length === 1);
+  },
+  120_000,
+);
+
+systemTest(
+  "after the primary is detached, the other servers are attached only once they stream",
+  async () => {
+    await using scope = new Scope();
+    const dir = workDir(scope);
+    const port = await freePorts(5);
+    scope.defer(() => runCommand(["sh", join(dir, "shutdownall")]).then(() => undefined));
+    const args = ["-n", "3", "-p", String(port), "--no-stop"];
+    expect(await setup(dir, args, await findPostgres("system"))).toMatchObject({ code: 0 });
+    // The old primary's shutdown checkpoint forks it, and the standby that still streams from it.
+    const login = ["-w", "-h", "localhost", "-p", String(port + 1), "-U", scope.owner.name];
+    await mustRun([ourBinary()?.path ?? "", "pcp", "detach_node", ...login, "-n", "0"], {
+      env: { PCPPASSFILE: join(dir, "pcppass") },
+      owner: scope.owner,
+    });
+    const untilRows = (at: number, sql: string, check: (found: object[]) => boolean) =>
+      eventually(() => rows(scope, at, sql), check, { deadlineMs: 60_000 });
+    const streaming = "SELECT FROM pg_stat_replication WHERE state = 'streaming'";
+    await untilRows(port + 3, streaming, ({ length }) => length === 2);
+    await rows(scope, port + 3, "CREATE TABLE t AS SELECT 1 AS n");
+    for (const at of [port + 2, port + 4])
+      await untilRows(at, "SELECT n FROM t", ({ length }) => length === 1);
+    await eventually(
+      () => rows(scope, port, "SHOW pool_nodes"),
+      (nodes) => nodes.every(({ status }) => status !== "down"),
+      { deadlineMs: 60_000 },
+    );
   },
   120_000,
 );
