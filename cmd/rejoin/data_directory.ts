@@ -14,6 +14,8 @@ import { entriesOf, readOptional } from "./files.ts";
 import { errorOutput, type Programs } from "./programs.ts";
 
 export const CONTROL_FILE = "global/pg_control";
+/** In pg_waldump's output. The end of crash recovery writes one too. */
+export const SHUTDOWN_RECORD = /^rmgr: XLOG .* desc: CHECKPOINT_SHUTDOWN/;
 
 type Segment = WalPosition & { readonly path: string };
 
@@ -102,13 +104,17 @@ export async function scanWal(
   fork: WalPosition | undefined,
 ): Promise<WalScan> {
   let lastRecord: bigint | undefined;
+  let lastSharedRecord: bigint | undefined;
   let commits = 0;
+  let commitsAtShutdown = Number.POSITIVE_INFINITY;
   const isOnTimeline = ({ timeline }: Segment) => timeline === fork?.timeline;
   const first = fork && segmentsAt(data, fork.lsn).find(isOnTimeline);
   const last = data.segments.findLast(isOnTimeline);
   if (!fork || !first || !last) return { lastRecord, commits };
   const onLine = (line: string) => {
     lastRecord = parseLsn(/ lsn: ([^,]+),/.exec(line)?.[1]) ?? lastRecord;
+    lastSharedRecord ??= parseLsn(/, prev ([^,]+),/.exec(line)?.[1]);
+    if (SHUTDOWN_RECORD.test(line)) commitsAtShutdown = Math.min(commitsAtShutdown, commits);
     if (/^rmgr: Transaction .* desc: (COMMIT|PREPARE)/.test(line)) commits++;
   };
   try {
@@ -119,5 +125,10 @@ export async function scanWal(
     const isEndOfWal = /error in WAL record|could not find a valid record/.test(errorOutput(error));
     if (!isEndOfWal) throw error;
   }
-  return { lastRecord, commits };
+  return {
+    lastRecord,
+    lastSharedRecord,
+    commits,
+    hasCommitAfterRestart: commits > commitsAtShutdown,
+  };
 }

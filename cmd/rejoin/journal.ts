@@ -52,6 +52,8 @@ export const BACKUP_LABEL = "pgpool rejoin";
 const OWN_LABEL = new RegExp(`^(BACKUP METHOD: pg_rewind|LABEL: ${BACKUP_LABEL})$`, "m");
 
 export class Journal {
+  /** For discarded WAL. It outlives the journal. */
+  readonly walDirectory: string;
   readonly #directory: string;
   readonly #path: string;
   readonly #recordFile: string;
@@ -61,6 +63,7 @@ export class Journal {
   constructor(directory: string) {
     this.#directory = directory;
     this.#path = journalPath(directory);
+    this.walDirectory = `${this.#path}_wal`;
     this.#recordFile = join(this.#path, "record.json");
     this.#files = join(this.#path, "files");
     makeDirectory(this.#path, 0o700);

@@ -7,9 +7,12 @@ import {
   RejoinFailed,
   type RejoinPlan,
   type Source,
+  type WalScan,
+  withAcknowledgments,
 } from "../../core/failover/recovery/rejoin.ts";
 import { parseLsn } from "../../core/failover/servers/lsn.ts";
 import { type DataDirectory, readDataDirectory, scanWal } from "./data_directory.ts";
+import { findAcknowledgmentRisk } from "./diverged_wal.ts";
 import type { Job } from "./job.ts";
 import { logicalSlotsOf, scanDatabases } from "./local_data.ts";
 import type { Programs } from "./programs.ts";
@@ -19,18 +22,22 @@ import { isWalAvailable } from "./wal.ts";
 import { findWalEnd } from "./wal_end.ts";
 import { isWalPrefix } from "./wal_prefix.ts";
 
-export type Plan = RejoinPlan & { readonly data: DataDirectory };
+export type Plan = RejoinPlan & {
+  readonly data: DataDirectory;
+  /** Its WAL after the fork may have commits, acknowledged or not. */
+  readonly mayHaveCommits: boolean;
+};
 
 /** The method that the WAL positions alone call for. It sends no query. */
 export async function compareWal(
   programs: Programs,
   data: DataDirectory,
   primary: Source,
-): Promise<RejoinPlan> {
+): Promise<RejoinPlan & { readonly scan: WalScan }> {
   const scan = await scanWal(programs, data, forkOf(data.history, primary.history));
   const mayBeRestored = !data.isStandby && scan.lastRecord === undefined;
   const end = mayBeRestored ? await findWalEnd(programs, data) : undefined;
-  return planRejoin(data, primary, { ...scan, end });
+  return { ...planRejoin(data, primary, { ...scan, end }), scan };
 }
 
 /** @throws RejoinFailed if the plan would discard data without permission */
@@ -38,8 +45,7 @@ export async function makePlan(job: Job, server: Server): Promise<Plan> {
   const { programs, primary, directory } = job;
   const data = await readDataDirectory(programs, directory);
   const byPosition = await compareWal(programs, data, primary);
-  const isUnusedCopy = byPosition.isRestored && (await isWalPrefix(job, server, data));
-  const byWal: RejoinPlan = isUnusedCopy ? { method: "follow" } : byPosition;
+  const byWal = await examineWal(job, server, data, byPosition);
   // Queried after the control file was read, because a running standby advances.
   const [[position, slots = ""] = []] = await programs.query(
     primary.conninfo,
@@ -61,7 +67,22 @@ export async function makePlan(job: Job, server: Server): Promise<Plan> {
     unknownFiles,
   });
   if (plan.loss !== undefined) requirePermission(job, plan.loss);
-  return { ...plan, data };
+  return { ...plan, data, mayHaveCommits: byPosition.loss !== undefined };
+}
+
+/** Relaxes the plan if the WAL that seems to be at risk has nothing of value. */
+async function examineWal(
+  job: Job,
+  server: Server,
+  data: DataDirectory,
+  plan: RejoinPlan & { readonly scan: WalScan },
+): Promise<RejoinPlan> {
+  if (plan.isRestored) return (await isWalPrefix(job, server, data)) ? { method: "follow" } : plan;
+  const fork = forkOf(data.history, job.primary.history);
+  // A standby cannot tell whether the old primary kept waiting for its synchronous standbys.
+  if (plan.commits === undefined || fork === undefined || data.isStandby) return plan;
+  const risk = await findAcknowledgmentRisk(job, server, data, fork, plan.scan);
+  return withAcknowledgments(plan, risk);
 }
 
 export function requirePermission({ discardsDiverged }: Job, loss: string): void {

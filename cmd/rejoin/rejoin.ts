@@ -11,6 +11,7 @@ import {
 import { checkCopy, copy, removeAbandonedCopy } from "./copy.ts";
 import { removeLockFiles } from "./crash_leftovers.ts";
 import { CONTROL_FILE } from "./data_directory.ts";
+import { saveDivergedWal } from "./diverged_wal.ts";
 import { remove } from "./files.ts";
 import type { Job } from "./job.ts";
 import type { JournalRecord } from "./journal.ts";
@@ -137,6 +138,8 @@ function discard(job: Job, loss: string): void {
 /** Resolves to false if a full copy is needed. */
 async function repairInPlace(job: Job, server: Server, plan: Plan): Promise<boolean> {
   if (plan.loss !== undefined) discard(job, plan.loss);
+  else if (plan.mayHaveCommits) job.warn("discarding commits that were never acknowledged");
+  if (plan.mayHaveCommits) saveDivergedWal(job, plan.data);
   if (plan.method === "copy") return false;
   if (plan.method === "follow") {
     // An old primary's slots have no consumers, and would retain WAL forever.

@@ -95,6 +95,10 @@ export type WalScan = {
   readonly lastRecord: bigint | undefined;
   /** Its commits after the fork. */
   readonly commits: number;
+  /** One of them follows a shutdown or crash after the fork. */
+  readonly hasCommitAfterRestart?: boolean;
+  /** The last record before the fork. */
+  readonly lastSharedRecord?: bigint | undefined;
   /** An upper bound of the end of its WAL. Only needed for a primary without records after the fork. */
   readonly end?: bigint | undefined;
 };
@@ -105,6 +109,8 @@ export type RejoinPlan = {
   readonly loss?: string;
   /** It is an earlier copy of an old primary, which can follow only if its WAL equals the primary's. */
   readonly isRestored?: true;
+  /** The number of commits, if they are all that `loss` describes. */
+  readonly commits?: number;
 };
 
 /** @throws RejoinFailed if no option makes it safe to overwrite the target */
@@ -138,8 +144,18 @@ export function planRejoin(target: Target, source: Source, scan: WalScan): Rejoi
   if (isWalMissing) return { method: "rewind", loss: unknown };
   if (commits === 0) return { method: "rewind" };
   const count = countOf(commits, "committed transaction");
-  return { method: "rewind", loss: `It has ${count} after ${position} that the primary lacks.` };
+  const loss = `It has ${count} after ${position} that the primary lacks.`;
+  return { method: "rewind", loss, commits };
 }
+
+/** Commits that were never acknowledged are no loss. `risk` is from `acknowledgmentRisk`. */
+export const withAcknowledgments = (
+  { method, loss }: RejoinPlan,
+  risk: string | undefined,
+): RejoinPlan =>
+  risk === undefined
+    ? { method }
+    : { method, loss: `${loss} Clients may have seen them succeed, because ${risk}.` };
 
 export const countOf = (count: number, noun: string): string =>
   `${count} ${noun}${count === 1 ? "" : "s"}`;

@@ -56,6 +56,7 @@ import { LoginMonitor } from "../replication/login_monitor.ts";
 import { Reconciler } from "../replication/reconciler.ts";
 import { createSlot, disconnect } from "../replication/standby_config.ts";
 import { backendAt } from "../servers/backend_lookup.ts";
+import { recordLosslessFailover } from "../synchronous/lossless_failovers.ts";
 import { SynchronousStandbys } from "../synchronous/synchronous_standbys.ts";
 import {
   promotionLogin,
@@ -256,7 +257,9 @@ export class Promotion {
             const repointed = promoted.then(() => this.untilRepointed());
             void terminateIdleSendersUntil(this.#servers, lost.node, repointed);
           }
-          return await promoted;
+          if ((await promoted) === undefined) return undefined;
+          void recordLosslessFailover(this.#servers, input, node);
+          return node;
         }
         case "wait":
           if (decision.soon && tries < FAST_RETRIES) {
