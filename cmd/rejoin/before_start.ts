@@ -27,6 +27,8 @@ import { findLastPageEnd, findWalEnd } from "./wal_end.ts";
 const POLL_INTERVAL_MS = 1000;
 /** pgpool may have waited for the same standby, and then begins a promotion within this time. */
 const PROMOTION_WINDOW_MS = 6000;
+/** A promotion follows a fence within this time, unless it is blocked or pgpool has stopped. */
+const FENCE_WINDOW_MS = 20_000;
 
 /**
  * Resolves to the primary that the server must rejoin first, or to the reason why it may start as it is.
@@ -64,6 +66,7 @@ export async function checkBeforeStart(
     });
   const deadline = performance.now() + timeoutSeconds * 1000;
   let earliestStart = 0;
+  let fenceEnd: number | undefined;
   for (;;) {
     // Taken first, because an unreachable host delays the results of the others.
     const probedAt = Date.now();
@@ -78,6 +81,10 @@ export async function checkBeforeStart(
       followers: await followersOf(peers, port),
     };
     const decision = decideStart(stopped, peers);
+    if (!isStandby && peers.some((peer) => peer.role === "standby" && peer.isFenced)) {
+      fenceEnd ??= Math.min(performance.now() + FENCE_WINDOW_MS, deadline);
+      earliestStart = Math.max(earliestStart, fenceEnd);
+    }
     if (decision.action === "start" && performance.now() < earliestStart) {
       await delay(POLL_INTERVAL_MS);
       continue;

@@ -146,6 +146,7 @@ async function probeServer(
       idleReplayLsn: parseLsn(idleReplayLsn),
       waiting: await queryWaitingServers(programs, conninfo),
       isPromoting: isPromoting === "t",
+      isFenced: fencedPrimaryOf(parseConninfo(upstream)) !== undefined,
       uptimeMs: Number(uptime) * 1000,
       upstreams: upstreamsOf(parseConninfo(upstream)),
     };

@@ -120,6 +120,11 @@ function decideFailover(input: PromotionInput): PromotionDecision {
     (oldPrimary.kind === "refused" && oldPrimary.lacksCommits === true);
   if (input.mayBeRestarting && input.mayReturn && !responds)
     return wait(`node ${lost} may be restarting: waiting for the health check retries`);
+  // It has every commit and will accept writes by itself. Only fence_command can prevent that.
+  if (oldPrimary.kind === "unclear" && oldPrimary.isStartingUp && input.fence === "none") {
+    if (!mayBePromoting(input))
+      return wait(`node ${lost} is starting up, and would become a second primary`);
+  }
   const decision = decideUnfenced(input);
   if (input.synchronousFencing && input.fence === "none")
     return decideSynchronousFencing(input, decision);
@@ -128,6 +133,14 @@ function decideFailover(input: PromotionInput): PromotionDecision {
   return decision.kind === "promote" && mustFence
     ? { kind: "fence", node: decision.node }
     : decision;
+}
+
+/** Whether any pgpool may have requested a promotion, which cannot be canceled. */
+function mayBePromoting(input: PromotionInput): boolean {
+  const { lost, standbys, pendingPromotion, synchronous, isOwnFence } = input;
+  if (pendingPromotion !== undefined) return true;
+  if (synchronous?.record !== undefined) return synchronous.record.successor !== undefined;
+  return !isOwnFence && standbys.some(({ fencedPrimary }) => fencedPrimary === lost);
 }
 
 /** `unfenced` is the decision without `synchronous_fencing`. */
@@ -147,9 +160,9 @@ function decideSynchronousFencing(
       if (risk === undefined) return afterDisconnection(input, fenced);
       return wait(`node ${lost} does not respond and cannot be fenced: ${risk}`);
     case "primary": {
-      // After a complete fence, a promotion may be in progress, and it cannot be canceled.
       const continued = afterDisconnection(input, fenced);
-      if (risk === undefined && continued.kind === "promote") return continued;
+      if (risk === undefined && continued.kind === "promote")
+        return unfenced.kind === "return" && !mayBePromoting(input) ? unfenced : continued;
       const successor = possibleSuccessor(input);
       if (successor === undefined) return unfenced;
       return wait(`node ${lost} responds again, but node ${successor} may have been promoted`);

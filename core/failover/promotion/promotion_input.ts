@@ -18,6 +18,8 @@ export type OldPrimary =
       readonly why: string;
       readonly isAlive: boolean;
       readonly isShuttingDown?: boolean;
+      /** It is starting or in crash recovery. */
+      readonly isStartingUp?: boolean;
     };
 
 /** Whether `fence_command` is unset, available, or has succeeded. */
@@ -126,6 +128,8 @@ export type PromotionInput = {
   readonly fence: Fence;
   /** `synchronous_fencing`. */
   readonly synchronousFencing: boolean;
+  /** This watchdog leader disconnected the first standby, so no other pgpool has begun a promotion. */
+  readonly isOwnFence?: boolean;
   /** The WAL receivers of disconnected standbys have had time to exit. */
   readonly hasWaitedForReceivers?: boolean;
   /** The record of `synchronous_mode`, or why it could not be read. Undefined if the mode is off. */

@@ -27,6 +27,8 @@ type StandbyPeer = {
   readonly waiting?: readonly WaitingServer[];
   /** A promotion was requested, and waits for replay. */
   readonly isPromoting: boolean;
+  /** pgpool has disconnected it from its primary, and is about to promote a standby. */
+  readonly isFenced?: boolean;
   readonly uptimeMs: number;
   /** The servers in its primary_conninfo. */
   readonly upstreams: readonly { readonly host: string; readonly port: number }[];

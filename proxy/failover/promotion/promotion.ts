@@ -114,6 +114,9 @@ const UNBLOCK_INTERVAL_MS = 200;
 const CONTESTED_MS = 3000;
 /** Time for another pgpool to close its connections after its lease expires. */
 const LEASE_MARGIN_MS = 500;
+/** A server that `rejoin --before-start` admitted just before the fence listens within this time. */
+const START_WINDOW_MS = 3000;
+const CANNOT_CONNECT_NOW = "57P03";
 const FORCE_HINT =
   'To accept the risk, stop the old primary and run "pgpool pcp promote_node --force".';
 
@@ -134,6 +137,8 @@ export class Promotion {
   #blocked: { readonly node: NodeId; readonly leaderSince: number | undefined } | undefined;
   /** The lost primary that fence_command has shut down, while it has no successor. */
   #fenced: NodeId | undefined;
+  /** The leader term in which this pgpool began the current synchronous fence. */
+  #fenceTerm: number | undefined;
   #hasSeenPrimary = false;
   /** Whether this process has worked on the current failover. */
   #hasElected = false;
@@ -179,6 +184,7 @@ export class Promotion {
   async elect(lost: LostPrimary): Promise<NodeId | undefined> {
     let mayDefer = !this.#ports.hasWatchdog;
     let mayHaveLeases = this.#ports.hasWatchdog;
+    let mayBeBooting = this.#isStartup;
     // A fenced primary is not probed again, which would cost another timeout.
     let fencedState: OldPrimary | undefined;
     const disconnectErrors = new Map<NodeId, string>();
@@ -204,6 +210,7 @@ export class Promotion {
       // A primary that an operator detached kept running without being sampled.
       if (input.oldPrimary.kind === "refused" && lost.mayReturn)
         this.#monitor.markStopped(lost.node);
+      const hasFence = input.standbys.some(({ fencedPrimary }) => fencedPrimary === lost.node);
       const lacksCommits = input.oldPrimary.kind === "refused" && input.oldPrimary.lacksCommits;
       switch (decision.kind) {
         case "return":
@@ -225,6 +232,7 @@ export class Promotion {
           this.#fenced = lost.node;
           continue; // probe the standbys again, since they may have received more WAL
         case "disconnect":
+          if (!hasFence) this.#fenceTerm = this.#ports.leaderSince();
           await this.#disconnect(decision.nodes, lost.node, disconnectErrors);
           if (input.oldPrimary.kind === "unclear") fencedState = input.oldPrimary;
           continue;
@@ -244,6 +252,12 @@ export class Promotion {
           if (decision.mayServeReads && mayHaveLeases) {
             mayHaveLeases = false;
             await sleep(PRIMARY_LEASE_MS + LEASE_MARGIN_MS, this.#stop.signal);
+            continue;
+          }
+          if (hasFence && mayBeBooting) {
+            mayBeBooting = false;
+            fencedState = undefined;
+            await sleep(START_WINDOW_MS, this.#stop.signal);
             continue;
           }
           if (decision.isContested && mayDefer) {
@@ -280,7 +294,8 @@ export class Promotion {
     const { primary, quarantinedPrimary, nodes } = this.#ports.state();
     const current = primary ?? quarantinedPrimary;
     if (!this.#isEnabled) return "a forced promotion requires failover_method = promote";
-    if (!this.#ports.isLeader()) return "a forced promotion must run on the watchdog leader";
+    if (!this.#ports.isLeader())
+      return "a forced promotion requires a watchdog leader with a quorum";
     if (current !== undefined)
       return `node ${current} is the primary: use a switchover, or stop and detach it`;
     if (!nodes.some((each) => each.id === node && isLive(each)))
@@ -364,6 +379,7 @@ export class Promotion {
     if (primary !== undefined) {
       this.#promoting = undefined;
       this.#blocked = undefined;
+      this.#fenceTerm = undefined;
       this.#hasElected = false;
       this.#lastWaitReason = "";
       this.#monitor.resetDowntime();
@@ -461,6 +477,7 @@ export class Promotion {
       pendingPromotion,
       fence,
       synchronousFencing: config.synchronous_fencing,
+      isOwnFence: this.#fenceTerm !== undefined && this.#fenceTerm === this.#ports.leaderSince(),
       maxLag: config.failover_max_lag,
       mayBeRestarting,
       isSuspended: !this.#ports.deps.config().auto_promote,
@@ -542,7 +559,11 @@ export class Promotion {
       if (failureKind === "refused") return { kind: "refused" };
       if (failureKind === "unknown") return { kind: "unknown", why };
       const isShuttingDown = error instanceof BackendRefused && isShutdownMessage(why);
-      return { kind: "unclear", why, isAlive: failureKind === "alive", isShuttingDown };
+      // The wording depends on the version, the phase of recovery and lc_messages.
+      const isStartingUp =
+        error instanceof BackendRefused && error.code === CANNOT_CONNECT_NOW && !isShuttingDown;
+      const isAlive = failureKind === "alive";
+      return { kind: "unclear", why, isAlive, isShuttingDown, isStartingUp };
     }
   }
 

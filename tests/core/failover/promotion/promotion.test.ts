@@ -646,6 +646,7 @@ describe("synchronous fencing", () => {
     standbys: [connected(1), connected(2)],
   };
   const returned = { kind: "primary" } as const;
+  const starting = { ...silent, isStartingUp: true };
   const delayed = [fenced(1), fenced(2, { hasReceiver: true, isDelayed: true })];
   const partial = [fenced(1), connected(2)];
   test.each<Row>([
@@ -705,7 +706,24 @@ describe("synchronous fencing", () => {
     ["the primary returns in time", { oldPrimary: returned, standbys: partial }, "return"],
     ["or too late", { oldPrimary: returned, standbys: [fenced(1), fenced(2)] }, "promote 1"],
     [
-      "or while a candidate is missing",
+      "unless this leader began the fence",
+      { oldPrimary: returned, standbys: [fenced(1), fenced(2)], isOwnFence: true },
+      "return",
+    ],
+    ["a primary in crash recovery stays", { oldPrimary: starting }, "is starting up"],
+    [
+      "also after this leader's fence",
+      { oldPrimary: starting, standbys: [fenced(1), fenced(2)], isOwnFence: true },
+      "is starting up",
+    ],
+    [
+      "but not if a promotion may have begun",
+      { oldPrimary: starting, standbys: [fenced(1), fenced(2)] },
+      "promote 1",
+    ],
+    ["or fence_command stops it", { oldPrimary: starting, fence: "possible" }, "fence, then 1"],
+    [
+      "the primary returns while a candidate is missing",
       { oldPrimary: returned, standbys: [fenced(2)] },
       "node 1 may have been promoted",
     ],
@@ -994,6 +1012,16 @@ describe("synchronous_mode", () => {
     ["a large replay backlog does", first(backlog), "promote 2"],
     ["so does a configuration error", first({ configError: "typo", lsn: 1001n }), "promote 2"],
     ["a stuck restore_command", first({ isRestoreStuck: true, lsn: 1001n }), "promote 2"],
+    [
+      "a fenced primary returns if no successor is recorded",
+      { ...fence(disconnected, disconnected), oldPrimary: { kind: "primary" } },
+      "return",
+    ],
+    [
+      "and otherwise does not",
+      { ...fence(disconnected, disconnected), oldPrimary: { kind: "primary" }, ...successor },
+      "promote 2",
+    ],
     ["a stopped successor is replaced", pending(stopped), "promote 1"],
     ["not if it could commit", pending(stopped, false), "may have been promoted"],
     ["not if it times out", pending(silent), "is unknown"],
