@@ -1,9 +1,15 @@
 /**
  * The cluster under test, on hosts in network namespaces. Hosts 0 to 2 run pgpool and etcd, and the
- * others PostgreSQL.
+ * others PostgreSQL. The last one is for the servers of another cluster.
  */
 import { EtcdMembers } from "../cluster/harness/etcd.ts";
-import { type Pgpool, Postgres, type Scope, TestNetwork } from "../cluster/harness/harness.ts";
+import {
+  type Pgpool,
+  Postgres,
+  type Scope,
+  superuser,
+  TestNetwork,
+} from "../cluster/harness/harness.ts";
 import { WatchdogCluster } from "../cluster/harness/watchdog_cluster.ts";
 import {
   configurePgpools,
@@ -35,12 +41,20 @@ export type Cluster = {
   readonly watchdog: WatchdogCluster;
   /** The longest time that health checks need to detect an unresponsive server. */
   readonly detectionMs: number;
+  /** The superuser's, for TCP connections to the servers. */
+  password: string;
 };
 
 /** Also its application name, and the name of its slot. */
 export const serverName = (node: number): string => `server${node}`;
 
 const PGPOOL_HOSTS = 3;
+const FIRST_PASSWORD = "secret";
+/** SCRAM would make the periodic logins of a few clusters saturate a small machine. */
+const hba = ["host all all samenet md5", "host replication all samenet md5"];
+/** A unique index would hide duplicated writes. */
+const schemaSql = `CREATE TABLE writes (id int); CREATE INDEX ON writes (id); CREATE TABLE report ();
+  CREATE FUNCTION delay() RETURNS void STABLE LANGUAGE sql AS 'SELECT pg_sleep(0.02)'`;
 /** Segments have 1 MB. */
 export const WAL_KEEP_SEGMENTS = 4;
 
@@ -60,7 +74,7 @@ export async function createCluster(
   topology: Topology,
   { executable, hasShortTimeouts, disabled }: ClusterOptions,
 ): Promise<Cluster> {
-  const network = await TestNetwork.create(scope, PGPOOL_HOSTS + topology.servers);
+  const network = await TestNetwork.create(scope, PGPOOL_HOSTS + topology.servers + 1);
   const etcd =
     topology.election === "watchdog" ? undefined : await EtcdMembers.startQuick(scope, network);
   const serverSettings = settingsFor(scope, topology);
@@ -75,6 +89,7 @@ export async function createCluster(
     executable,
     topology,
     servers,
+    password: FIRST_PASSWORD,
     nodes: watchdog.nodes,
     etcdEndpoints: etcd?.endpoints,
     overrides: Object.assign(
@@ -98,6 +113,7 @@ export async function createCluster(
     watchdog,
     pgpools,
     detectionMs,
+    password: FIRST_PASSWORD,
   };
 }
 
@@ -129,16 +145,9 @@ async function createServers(
   topology: Topology,
   settings: ServerSettings,
 ): Promise<Postgres[]> {
-  const primary = await Postgres.create(scope, {
-    networkHost: network.host(PGPOOL_HOSTS),
-    smallWalSegments: true,
-    settings,
-    hba: ["host all all samenet trust", "host replication all samenet trust"],
-    databases: [],
-  });
-  const servers = [primary];
-  for (let node = 1; node < topology.servers; node++)
-    servers.push(await primary.createStandby(settings, network.host(PGPOOL_HOSTS + node)));
+  const hosts = network.hosts.slice(PGPOOL_HOSTS, PGPOOL_HOSTS + topology.servers);
+  const servers = await startServers(scope, hosts, settings, FIRST_PASSWORD);
+  const [primary] = servers;
   // Created last, because the standbys would get copies of them.
   for (const [node, server] of hasSlots(topology) ? servers.entries() : []) {
     const slot = serverName(node);
@@ -147,14 +156,58 @@ async function createServers(
     await server.sql(`ALTER SYSTEM SET primary_slot_name = ${slot}`, "postgres");
     await server.reload();
   }
-  // A unique index would hide duplicated writes.
-  await primary.sql("CREATE TABLE writes (id int); CREATE INDEX ON writes (id)", "postgres");
-  await primary.sql(
-    `CREATE TABLE report ();
-     CREATE FUNCTION delay() RETURNS void STABLE LANGUAGE sql AS 'SELECT pg_sleep(0.02)'`,
+  await primary.sql(schemaSql, "postgres");
+  return servers;
+}
+
+/** A primary and a standby with the same schema and password, and more WAL than `primary`. */
+export async function createForeignServers(
+  scope: Scope,
+  { network, topology, password }: Cluster,
+  primary: Postgres,
+): Promise<readonly Postgres[]> {
+  const host = network.host(PGPOOL_HOSTS + topology.servers);
+  const servers = await startServers(scope, [host, host], commonSettings, password);
+  const lsn = await primary.value("SELECT pg_current_wal_lsn()", "postgres");
+  await servers[0].sql(schemaSql, "postgres");
+  await servers[0].sql(
+    `SELECT pg_logical_emit_message(true, '', ''), pg_switch_wal()
+     FROM generate_series(1, ('${lsn}' - pg_current_wal_lsn())::bigint / 1048576 + 3)`,
     "postgres",
   );
   return servers;
+}
+
+/** The primary is on the first host. */
+async function startServers(
+  scope: Scope,
+  hosts: TestNetwork["hosts"],
+  settings: ServerSettings,
+  password: string,
+): Promise<[Postgres, ...Postgres[]]> {
+  const [networkHost, ...others] = hosts;
+  const options = { smallWalSegments: true, settings, hba, databases: [] };
+  const primary = await Postgres.create(scope, { ...options, ...(networkHost && { networkHost }) });
+  await setPassword(primary, password, "local");
+  const servers: [Postgres, ...Postgres[]] = [primary];
+  for (const host of others) {
+    const upstream = `host=${primary.host} port=${primary.port} user=${superuser} password=${password}`;
+    const primary_conninfo = `${upstream} application_name=${serverName(servers.length)}`;
+    servers.push(await primary.createStandby({ ...settings, primary_conninfo }, host));
+  }
+  return servers;
+}
+
+export async function setPassword(
+  primary: Postgres,
+  password: string,
+  commit = "on",
+): Promise<void> {
+  await primary.sql(
+    `SET password_encryption = md5; SET synchronous_commit = '${commit}';
+     ALTER ROLE ${superuser} PASSWORD '${password}'`,
+    "postgres",
+  );
 }
 
 function archiveSettings(scope: Scope) {

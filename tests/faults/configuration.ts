@@ -1,5 +1,5 @@
 /** Configures each pgpool with `pgpool init --failover` of the executable under test. */
-import { appendFileSync, readdirSync, rmSync, writeFileSync } from "node:fs";
+import { readdirSync, readFileSync, rmSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import type { Config } from "../cluster/harness/failover_fixture.ts";
 import { mustRun, type Pgpool, type Postgres, superuser } from "../cluster/harness/harness.ts";
@@ -40,14 +40,15 @@ type Deployment = {
   readonly executable: string;
   readonly topology: Topology;
   readonly servers: readonly Postgres[];
+  readonly password: string;
   readonly nodes: readonly WatchdogNode[];
   /** Undefined if the watchdog elects the leader. */
   readonly etcdEndpoints: string | undefined;
   readonly overrides: Config;
 };
 
-export const connectionUrl = (hosts: readonly (Postgres | Pgpool)[]): string =>
-  `postgres://${superuser}@${hosts.map(({ host, port }) => `${host}:${port}`).join()}/postgres`;
+export const connectionUrl = (hosts: readonly (Postgres | Pgpool)[], password: string): string =>
+  `postgres://${superuser}:${password}@${hosts.map(({ host, port }) => `${host}:${port}`).join()}/postgres`;
 
 export async function configurePgpools(deployment: Deployment): Promise<void> {
   const { executable, topology, servers, nodes, etcdEndpoints, overrides } = deployment;
@@ -68,10 +69,11 @@ export async function configurePgpools(deployment: Deployment): Promise<void> {
       ...["init", "--failover", "-d", dir, ...clusterOptions],
       ...(isManaged(topology) ? [`--synchronous=${topology.synchronous}`] : []),
       ...setOptions({ ...addressesAndPaths(node), ...watchdogKey, ...overrides }),
-      connectionUrl(servers),
+      connectionUrl(servers, deployment.password),
     ]);
     // The clients are on another host.
-    appendFileSync(join(dir, "pool_hba.conf"), `host all ${superuser} samenet trust\n`);
+    const hba = join(dir, "pool_hba.conf");
+    writeFileSync(hba, `host all ${superuser} samenet trust\n${readFileSync(hba, "utf8")}`);
   };
   await Promise.all(nodes.map(configure));
 }

@@ -19,9 +19,12 @@ import {
   untilReplacedOrReachable,
   whilePaused,
 } from "./actions.ts";
+import { addressFaults } from "./address_faults.ts";
+import { crashFaults } from "./crash_faults.ts";
 import { startUnlessFenced } from "./fence.ts";
 import { poll, requireStandbys } from "./inspection.ts";
 import { operatorFaults } from "./operator_faults.ts";
+import { passwordFaults } from "./password_faults.ts";
 import { rejoin, repair } from "./repair.ts";
 import { sessionFaults } from "./session_faults.ts";
 import {
@@ -304,6 +307,9 @@ export const faults = {
   ...doubleFaults,
   ...operatorFaults,
   ...sessionFaults,
+  ...crashFaults,
+  ...passwordFaults,
+  ...addressFaults,
 };
 
 export type FaultKind = keyof typeof faults;

@@ -1,6 +1,6 @@
 /** `npm run faults`: fault injection with real servers. See docs/developing/testing.md. */
 import { mkdtempSync, writeFileSync } from "node:fs";
-import { availableParallelism, tmpdir } from "node:os";
+import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { isExecutable, missing, Scope } from "../cluster/harness/harness.ts";
 import { type Options, parseOptions, usage } from "./options.ts";
@@ -55,14 +55,16 @@ async function run(plan: readonly PlannedFault[], options: Options): Promise<Fau
       log(`passed, writes interrupted for ${Math.round(result.interruptionMs)} ms`);
     }
   };
-  // An idle cluster also needs CPU, so more of them at once would only slow each other down.
-  const pending = Map.groupBy(plan, ({ cluster }) => cluster).entries();
+  // The longest queues come first, so that the run does not end with one of them alone.
+  const pending = [...Map.groupBy(plan, ({ cluster }) => cluster)]
+    .toSorted(([, one], [, other]) => other.length - one.length)
+    .values();
   const runPending = async () => {
     for (const [cluster, queue] of pending)
       while (queue.length > 0 && performance.now() < deadline)
         await runUntilFailure(cluster, queue);
   };
-  await Promise.all(Array.from({ length: availableParallelism() + 1 }, runPending));
+  await Promise.all(Array.from({ length: options.parallel }, runPending));
   return results;
 }
 

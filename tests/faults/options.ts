@@ -1,4 +1,5 @@
 /** The command line of `npm run faults`. */
+import { availableParallelism } from "node:os";
 import { resolve } from "node:path";
 import { parseArgs } from "node:util";
 import { repositoryRoot } from "../cluster/harness/harness.ts";
@@ -11,6 +12,7 @@ export const usage = `usage: npm run faults -- [options]
   --seed N          determines their order, targets and durations (default 1)
   --clusters NAMES  comma-separated clusters (default all)
   --minutes N       fail if faults remain after this time (default 120)
+  --parallel N      clusters that run at once (default twice the number of cores)
   --only KINDS      comma-separated kinds of fault (default all)
   --executable PATH the pgpool to test (default dist/pgpool)
   --short-timeouts  shorten the health check and election timeouts that init writes
@@ -33,6 +35,7 @@ export function parseOptions(args: string[]) {
       seed: { type: "string", default: "1" },
       clusters: { type: "string", default: Object.keys(topologies).join() },
       minutes: { type: "string", default: "120" },
+      parallel: { type: "string", default: String(2 * availableParallelism()) },
       only: { type: "string", default: Object.keys(faults).join() },
       executable: { type: "string", default: resolve(repositoryRoot, "dist/pgpool") },
       "short-timeouts": { type: "boolean", default: false },
@@ -40,7 +43,7 @@ export function parseOptions(args: string[]) {
       help: { type: "boolean", default: false },
     },
   });
-  const positive = (name: "count" | "seed" | "minutes") => {
+  const positive = (name: "count" | "seed" | "minutes" | "parallel") => {
     if (/^[1-9]\d*$/.test(values[name])) return Number(values[name]);
     throw new Error(`--${name} must be a positive integer, not "${values[name]}"`);
   };
@@ -57,6 +60,7 @@ export function parseOptions(args: string[]) {
     seed: positive("seed"),
     clusters: keysOf("clusters", topologies),
     minutes: positive("minutes"),
+    parallel: positive("parallel"),
     kinds: keysOf("only", faults),
     executable: resolve(values.executable),
     hasShortTimeouts: values["short-timeouts"],

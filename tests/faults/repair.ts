@@ -71,7 +71,7 @@ export async function agreedState({ servers, pgpools }: Cluster) {
 }
 
 export async function rejoin(
-  { servers, serverSettings, watchdog, topology }: Cluster,
+  { servers, serverSettings, watchdog, topology, password }: Cluster,
   server: Postgres,
   log: Log,
   /** Identifies the primary if its timeline is not the newest. */
@@ -89,7 +89,7 @@ export async function rejoin(
     ...[watchdog.pgpool(0).program.path, "rejoin", "-D", server.dataDir],
     ...["--discard-diverged", mode, "--application-name", name],
     ...(hasSlots(topology) ? ["--slot", name] : []),
-    ...["--bindir", server.install.bin, connectionUrl(via ? [via] : servers)],
+    ...["--bindir", server.install.bin, connectionUrl(via ? [via] : servers, password)],
   ]);
   if (isEmpty) server.configure(serverSettings); // the copy has the primary's address
   // rejoin does not stop a standby that already streams.

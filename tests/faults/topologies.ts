@@ -11,20 +11,29 @@ export type Topology = {
   readonly election?: "watchdog";
 };
 
+const withWatchdog = (topology: Topology): Topology => ({ ...topology, election: "watchdog" });
+
+const managed: Topology = {
+  servers: 3,
+  synchronous: "on",
+  fencing: "synchronous",
+  retention: "slots",
+};
+
 export const topologies = {
-  quorum: { servers: 3, synchronous: "static", fencing: "synchronous", retention: "slots" },
+  managed,
+  watchdog: withWatchdog(managed),
+  "managed-pair": { ...managed, servers: 2 },
+  "watchdog-pair": withWatchdog({ ...managed, servers: 2 }),
+  strict: withWatchdog({ ...managed, synchronous: "strict", retention: "archive" }),
+  quorum: { ...managed, synchronous: "static" },
   async: { servers: 3, synchronous: "off", fencing: "command", retention: "archive" },
-  "async-pair": { servers: 2, synchronous: "off", fencing: "none", retention: "slots" },
-  managed: { servers: 3, synchronous: "on", fencing: "synchronous", retention: "slots" },
-  "managed-pair": { servers: 2, synchronous: "on", fencing: "synchronous", retention: "slots" },
-  strict: { servers: 3, synchronous: "strict", fencing: "synchronous", retention: "archive" },
-  watchdog: {
-    servers: 3,
-    synchronous: "on",
-    fencing: "synchronous",
+  "async-pair": withWatchdog({
+    servers: 2,
+    synchronous: "off",
+    fencing: "none",
     retention: "slots",
-    election: "watchdog",
-  },
+  }),
 } as const satisfies Record<string, Topology>;
 
 export type TopologyName = keyof typeof topologies;

@@ -35,6 +35,7 @@ faultTest(
       expect(await apply("kill-standby-then-primary")).toEqual([]);
       expect(await apply("black-hole-primary")).toEqual([]);
       expect(await apply("kill-all-servers")).toEqual([]);
+      expect(await apply("power-cut-slow-recovery")).toEqual([]);
     }),
   180_000,
 );

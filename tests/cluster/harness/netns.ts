@@ -12,6 +12,13 @@ import {
 } from "../../../cmd/demo/network.ts";
 import { findProgram, mustRun, type Scope } from "./machine.ts";
 
+type Endpoint = { readonly host: string; readonly port: number };
+
+const chains = {
+  arriving: "type filter hook input priority 0",
+  leaving: "type nat hook output priority -100",
+};
+
 export class TestNetwork extends HostNetwork {
   /** The namespaces that have nftables rules. */
   readonly #filtered = new Set<string>();
@@ -66,18 +73,29 @@ export class TestNetwork extends HostNetwork {
     await this.#filter(index, `numgen random mod 100 < ${percent} drop`);
   }
 
-  async #filter(index: number, rule: string): Promise<void> {
+  /** Sends the connections of these hosts to another server. */
+  async redirect(addresses: readonly string[], from: Endpoint, to: Endpoint): Promise<void> {
+    const rule = `ip daddr ${from.host} tcp dport ${from.port} dnat ip to ${to.host}:${to.port}`;
+    const hosts = this.hosts.filter(({ address }) => addresses.includes(address));
+    await Promise.all(hosts.map(({ index }) => this.#filter(index, rule, "leaving")));
+  }
+
+  async #filter(
+    index: number,
+    rule: string,
+    chain: keyof typeof chains = "arriving",
+  ): Promise<void> {
     const { namespace } = this.host(index);
     const commands = [
       "add table inet faults",
-      "add chain inet faults arriving { type filter hook input priority 0 ; }",
-      `add rule inet faults arriving ${rule}`,
+      `add chain inet faults ${chain} { ${chains[chain]} ; }`,
+      `add rule inet faults ${chain} ${rule}`,
     ];
     await nft(namespace, commands.join("; "));
     this.#filtered.add(namespace);
   }
 
-  /** Ends all packet loss, one-way cuts and partitions. */
+  /** Ends all packet loss, one-way cuts, partitions and redirections. */
   async unfilter(): Promise<void> {
     await Promise.all([...this.#filtered].map((each) => nft(each, "delete table inet faults")));
     this.#filtered.clear();
