@@ -78,7 +78,7 @@ export async function executePcpCommand(
     case "stop_recovery":
       return { frames: [] }; // a no-op without a response, as in Pgpool-II
     case "stop":
-      return stop(command, services);
+      return await stop(command, services);
     default:
       await executeAction(command, services, signal);
       return { frames: [encodeTexts(replyTypeCode(command))] };
@@ -145,21 +145,18 @@ const stopModes: { readonly [letter: string]: StopMode } = {
   i: "immediate",
 };
 
-function stop(
+async function stop(
   { mode, scope }: Extract<PcpCommand, { kind: "stop" }>,
   services: PcpServices,
-): PcpResult {
+): Promise<PcpResult> {
   rejectIfBusy(services);
   const stopMode = stopModes[mode];
   if (stopMode === undefined) {
     const detail = `invalid shutdown mode "${mode}"`;
     throw new PcpError("PCP: error while processing shutdown request", { detail });
   }
-  const letter = scope === "cluster" ? "t" : "T";
-  return {
-    frames: [encodeTexts(letter.toLowerCase())],
-    afterSend: () => services.stop(stopMode, scope),
-  };
+  if (scope === "cluster") await services.stopPeers(stopMode);
+  return { frames: [encodeTexts("t")], afterSend: () => services.stop(stopMode) };
 }
 
 function rejectIfBusy(services: PcpServices): void {

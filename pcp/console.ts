@@ -109,6 +109,6 @@ export async function executeConsoleCommand(
     case "shutdown":
       if (command.waitsFor === "servers" && services.pgbouncer)
         return services.pgbouncer.stopAfterRelease();
-      return services.stop(command.waitsFor ? "smart" : "fast", "local");
+      return services.stop(command.waitsFor ? "smart" : "fast");
   }
 }

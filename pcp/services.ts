@@ -62,8 +62,9 @@ export interface PcpServices {
   /** Resolves to the warnings of a switchover. */
   promoteNode(node: NodeId, options: PromoteOptions): Promise<readonly string[]>;
   recoverNode(node: NodeId): Promise<void>;
+  stopPeers(mode: StopMode): Promise<void>;
   /** Called after the response is sent. */
-  stop(mode: StopMode, scope: PcpScope): void;
+  stop(mode: StopMode): void;
   /** Resolves when all workers have applied the configuration. */
   reload(scope: PcpScope): Promise<void>;
   rotateLog(scope: PcpScope): Promise<void>;

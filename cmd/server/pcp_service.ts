@@ -15,7 +15,6 @@ import {
 } from "../../core/failover/transitions/control.ts";
 import { SALT_SIZE } from "../../core/pcp/auth.ts";
 import { PcpError } from "../../core/pcp/frame.ts";
-import type { PcpScope } from "../../core/pcp/request.ts";
 import { ConsoleError, describeDatabase } from "../../core/reports/console/command.ts";
 import type { ConsoleInfo } from "../../core/reports/console/show.ts";
 import { ActivityHistory } from "../../core/reports/view/activity.ts";
@@ -155,6 +154,15 @@ export function createPcpServices(deps: PcpServiceDeps): PcpServices {
   cluster.subscribe((state, cause) => history.record(state, Date.now(), cause));
   const activity = new ActivityHistory();
   if (deps.config().http_port !== 0) void sampleActivity(clients, activity);
+  const nodeCommand = (execute: () => Promise<AdminResult>, options?: Partial<PromoteOptions>) => {
+    const isForwarded = watchdog !== undefined && watchdog.leaderSince === undefined;
+    return awaitCommand(runNodeCommand(execute), { ...options, isForwarded });
+  };
+  const tellPeers = async (what: string, name: string, args?: Record<string, string>) => {
+    if ((await watchdog?.command(name, args)) !== false) return;
+    const detail = `failed to propagate ${what} command through watchdog`;
+    throw new PcpError(`PCP: error while processing ${what} request`, { detail });
+  };
   return {
     refresh: () => clients.refresh(),
     view: () => clients.view(),
@@ -180,38 +188,22 @@ export function createPcpServices(deps: PcpServiceDeps): PcpServices {
       const ongoing = control.stopping ? undefined : cluster.state.ongoing;
       return ongoing && `${ongoing} is in progress`;
     },
-    attachNode: async (node) => {
-      await awaitCommand(runNodeCommand(() => cluster.attachNode(node)));
-    },
-    detachNode: async (node, options) => {
-      await awaitCommand(
-        runNodeCommand(() => cluster.detachNode(node, options)),
-        options,
-      );
-    },
-    promoteNode: (node, options) =>
-      awaitCommand(
-        runNodeCommand(() => cluster.promoteNode(node, options)),
-        options,
-      ),
+    attachNode: async (node) => void (await nodeCommand(() => cluster.attachNode(node))),
+    detachNode: async (node, options) =>
+      void (await nodeCommand(() => cluster.detachNode(node, options), options)),
+    promoteNode: (node, options) => nodeCommand(() => cluster.promoteNode(node, options), options),
     recoverNode: (node) => runNodeCommand(() => recovery.recover(node)),
-    stop: (mode, scope) => {
-      const sent =
-        isClusterScope(scope) && watchdog?.command("SHUTDOWN_CLUSTER", { mode: mode.charAt(0) });
-      void Promise.resolve(sent).then(() => control.stop(mode));
-    },
+    stopPeers: (mode) => tellPeers("shutdown", "SHUTDOWN_CLUSTER", { mode: mode.charAt(0) }),
+    stop: (mode) => control.stop(mode),
     reload: async (scope) => {
       deps.requireReloadable();
-      if (isClusterScope(scope) && (await watchdog?.command("RELOAD_CONFIG_CLUSTER")) === false) {
-        const detail = "failed to propagate reload config command through watchdog";
-        throw new PcpError("PCP: error while processing reload config request", { detail });
-      }
+      if (scope === "cluster") await tellPeers("reload config", "RELOAD_CONFIG_CLUSTER");
       const error = control.reload();
       if (error !== undefined) throw new PcpError("reload failed", errorDetails(error));
       await clients.confirmReload();
     },
     rotateLog: async (scope) => {
-      if (isClusterScope(scope)) await watchdog?.command("LOGROTATE_CLUSTER");
+      if (scope === "cluster") await tellPeers("log rotation", "LOGROTATE_CLUSTER");
       if (control.rotateLog()) return;
       const detail = "logging_collector is disabled";
       throw new PcpError("process log rotation request failed", { detail });
@@ -261,15 +253,15 @@ async function consoleInfo(nodes: ClusterState["nodes"]): Promise<ConsoleInfo> {
 const isHostName = (host: string): boolean =>
   isIP(host) === 0 && !host.startsWith("/") && host !== "";
 
-const isClusterScope = (scope: PcpScope): boolean => scope === "cluster";
-
-/** Resolves to the warnings of the command. */
+/** Resolves to the warnings of the command. Only a command in the local queue is acknowledged early. */
 export async function awaitCommand(
   pending: Promise<AdminResult>,
-  { gracefully, switchover, force }: Partial<PromoteOptions> = {},
+  options: Partial<PromoteOptions> & { readonly isForwarded?: boolean } = {},
 ): Promise<readonly string[]> {
   const { promise: timeout, resolve } = Promise.withResolvers<undefined>();
-  const timer = gracefully || switchover || force ? undefined : setTimeout(resolve, ADMIN_WAIT_MS);
+  const mustComplete =
+    options.gracefully || options.switchover || options.force || options.isForwarded;
+  const timer = mustComplete ? undefined : setTimeout(resolve, ADMIN_WAIT_MS);
   const result = await Promise.race([pending, timeout]);
   clearTimeout(timer);
   if (result?.kind === "refused") throw new PcpError(result.why, { detail: result.detail });

@@ -640,7 +640,8 @@ export class ControlPlane implements ClusterControl, EngineControl {
     this.#streaming.allowAsPrimary(node);
     // A former primary with DISALLOW_TO_FAILOVER is still attached, so only the search remains.
     const target = this.state.nodes[node];
-    if (this.state.primary === undefined && target?.isSuperseded && isLive(target)) {
+    const needsSearch = this.state.primary === undefined && target?.isSuperseded && isLive(target);
+    if (needsSearch && (await this.#options.peers?.otherLeader()) === undefined) {
       await this.#failover.search();
       return { kind: "done" };
     }
@@ -729,6 +730,9 @@ export class ControlPlane implements ClusterControl, EngineControl {
   }
 
   async #forcePromotion(node: NodeId): Promise<AdminResult> {
+    const leader = await this.#options.peers?.otherLeader();
+    if (leader !== undefined)
+      return { kind: "refused", why: `a forced promotion must run on the leader ${leader}` };
     // The lock keeps the automatic failover from promoting another standby meanwhile.
     const lock = await this.lockTransitions();
     const lost = this.state.lostPrimary;

@@ -257,6 +257,7 @@ export class Failover {
     const { gracefully = false, isAwaited = false } = options;
     const details = { confirmed, switchover, isRevote, gracefully, isAwaited };
     const decision = await this.#ports.decide(request, details);
+    if (typeof decision === "object") return { done: decision };
     switch (decision) {
       case "proceed":
         return request;

@@ -61,10 +61,20 @@ const deeds: [PcpRequest, Given, ServiceCall, string][] = [
   [{ kind: "reload", scope: "cluster" }, {}, ["reload", "cluster"], "z"],
   [{ kind: "rotate_log", scope: "local" }, {}, ["rotate", "local"], "v"],
   [{ kind: "invalidate_cache" }, { cached: true }, ["invalidate"], "g"],
-  [{ kind: "stop", scope: "local", mode: "s" }, {}, ["stop", "smart", "local"], "t"],
-  [{ kind: "stop", scope: "cluster", mode: "f" }, {}, ["stop", "fast", "cluster"], "t"],
-  [{ kind: "stop", scope: "local", mode: "i" }, {}, ["stop", "immediate", "local"], "t"],
+  [{ kind: "stop", scope: "local", mode: "s" }, {}, ["stop", "smart"], "t"],
+  [{ kind: "stop", scope: "local", mode: "i" }, {}, ["stop", "immediate"], "t"],
 ];
+
+test("a cluster's shutdown is sent to the peers first", async () => {
+  const fixture = new Fixture();
+  const peer = await fixture.logIn();
+  await peer.sendRequest({ kind: "stop", scope: "cluster", mode: "f" });
+  expect(peer.responses()).toEqual(["t"]);
+  expect(fixture.calls).toEqual([
+    ["stop peers", "fast"],
+    ["stop", "fast"],
+  ]);
+});
 
 test.each(deeds)("%j with %j is executed: %j", async (request, given, deed, letter) => {
   const fixture = fixtureOf(given);

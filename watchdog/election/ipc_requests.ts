@@ -1,6 +1,8 @@
 /** Handles requests from IPC clients, including this pgpool, and those forwarded by other nodes. */
 
 import {
+  ARG_LENGTH_MAX,
+  ARGS_MAX,
   type ClusterCommand,
   FAILOVER_FUNCTIONS,
   type FailoverFunction,
@@ -14,7 +16,7 @@ import { stateNumber } from "../protocol/states.ts";
 import { countVote, expireVotes, type VoteResult } from "./consensus.ts";
 import { type ElectionStep, TIMES } from "./election_step.ts";
 import { stepFollowLock } from "./interlock.ts";
-import type { Remote, WatchdogResponse, WatchdogRules } from "./node.ts";
+import type { HostEffect, Remote, WatchdogResponse, WatchdogRules } from "./node.ts";
 import { markFound, markLost } from "./peers.ts";
 import { handleRecoveryRequest } from "./recovery.ts";
 
@@ -306,11 +308,14 @@ function forwardToLeader(
 // ---------------------------------------------------------------- cluster commands
 
 export const FOLLOW_LOCK = "APPLY_LOCK_ON_STANDBY";
+/** The leader's result of a forwarded admin command. */
+export const COMMAND_RESULT = "COMMAND_RESULT";
 export const CLUSTER_COMMANDS = [
   "SHUTDOWN_CLUSTER",
   "RELOAD_CONFIG_CLUSTER",
   "LOGROTATE_CLUSTER",
   FOLLOW_LOCK,
+  COMMAND_RESULT,
 ];
 
 /** The sender executes the command locally itself. */
@@ -338,13 +343,26 @@ export function effectOf({ name, args }: ClusterCommand): CommandEffect | undefi
       return { kind: "reload" };
     case "LOGROTATE_CLUSTER":
       return { kind: "rotate_log" };
+    case COMMAND_RESULT: {
+      const request = argumentOf(args, "request") ?? "";
+      const parts = args.filter((each) => each.name !== "request").map(({ value }) => value);
+      return { kind: "command_result", request, refusal: parts.join("") || undefined };
+    }
     default:
       return undefined;
   }
 }
 
+/** The arguments of COMMAND_RESULT. The protocol limits their length, so the reason is split. */
+export function resultArguments(request: string, refusal = ""): Record<string, string> {
+  const parts = refusal.match(new RegExp(`.{1,${ARG_LENGTH_MAX}}`, "gs")) ?? [];
+  const named = parts.slice(0, ARGS_MAX - 1).map((part, at) => [`refusal${at}`, part]);
+  return { request, ...Object.fromEntries(named) };
+}
+
 type CommandEffect =
   | { readonly kind: "stop_pgpool"; readonly mode: (typeof STOP_MODES)[keyof typeof STOP_MODES] }
+  | Extract<HostEffect, { readonly kind: "command_result" }>
   | { readonly kind: "reload" | "rotate_log" };
 
 export const argumentOf = (args: ClusterCommand["args"], name: string): string | undefined =>

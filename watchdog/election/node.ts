@@ -343,6 +343,11 @@ export type WatchdogEffect =
       readonly flags: number;
       readonly requestedBy: number;
     }
+  | {
+      readonly kind: "command_result";
+      readonly request: string;
+      readonly refusal: string | undefined;
+    }
   | { readonly kind: "answer"; readonly client: number; readonly answer: WatchdogResponse }
   | { readonly kind: "stop_pgpool"; readonly mode: "smart" | "fast" | "immediate" }
   | { readonly kind: "reload" | "rotate_log" | "enter_recovery" | "leave_recovery" }

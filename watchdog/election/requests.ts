@@ -14,7 +14,12 @@ import {
   STATUS_NUMBERS,
   unreplacedPrimary,
 } from "../../core/base/state.ts";
-import { ADMIN_WAIT_MS, type RequestDetails } from "../../core/failover/transitions/control.ts";
+import {
+  ADMIN_WAIT_MS,
+  type AdminResult,
+  type ClusterDecision,
+  type RequestDetails,
+} from "../../core/failover/transitions/control.ts";
 import type { FailoverRequest } from "../../core/failover/transitions/failover_request.ts";
 import {
   type DetachedPrimary,
@@ -36,6 +41,7 @@ export function callOf(request: FailoverRequest, details: RequestDetails): Call 
   const flags =
     (details.switchover ? REQUEST_FLAGS.switchover : 0) |
     (details.confirmed ? REQUEST_FLAGS.confirmed : 0) |
+    (details.isAwaited ? REQUEST_FLAGS.operator : 0) |
     (details.isRevote ? REQUEST_FLAGS.update : 0);
   switch (request.kind) {
     case "detach":
@@ -124,6 +130,41 @@ export function isApplied(
  */
 export const needsConfirmation = ({ name }: Call, { gracefully }: RequestDetails): boolean =>
   name === "FAILBACK_REQUEST" || gracefully === true;
+
+export type ForwardedWait = {
+  readonly state: ClusterState;
+  readonly elapsedMs: number;
+  /** `recovery_timeout`. */
+  readonly timeoutMs: number;
+  /** The leader that accepted the request. */
+  readonly leader: string | undefined;
+  readonly hasLeaderChanged: boolean;
+  /** What the leader has reported. */
+  readonly result: AdminResult | undefined;
+};
+
+/** The outcome of a forwarded request that `isApplied` does not confirm; undefined to keep waiting. */
+export function forwardedOutcome(
+  call: Call,
+  details: RequestDetails,
+  { state, elapsedMs, timeoutMs, leader, hasLeaderChanged, result }: ForwardedWait,
+): ClusterDecision | undefined {
+  const name = leader === undefined ? "the leader" : `the leader ${leader}`;
+  if (result?.kind === "done") return "done_elsewhere";
+  if (result !== undefined) return { ...result, detail: `Reported by ${name}.` };
+  if (elapsedMs < ADMIN_WAIT_MS) return undefined;
+  const mustConfirm = needsConfirmation(call, details);
+  // A detached primary's failover can take minutes, and is acknowledged early on the leader too.
+  const isDetached =
+    call.name === "DEGENERATE_BACKEND_REQUEST" &&
+    (call.flags & REQUEST_FLAGS.promote) === 0 &&
+    call.nodes.every((id) => state.nodes[id]?.status === "down");
+  if (!mustConfirm && (isDetached || details.isAwaited !== true)) return "done_elsewhere";
+  if (elapsedMs < timeoutMs && (mustConfirm || !hasLeaderChanged)) return undefined;
+  const what = call.name === "FAILBACK_REQUEST" ? "attached the node" : "executed the command";
+  const detail = "It may still do so. See its log.";
+  return { kind: "refused", why: `${name} has not ${what} in time`, detail };
+}
 
 const FUNCTION_LABELS: { readonly [F in FailoverFunction]: string } = {
   DEGENERATE_BACKEND_REQUEST: "degenerate backend",

@@ -18,6 +18,8 @@ export interface LocalPgpool {
   notify(notice: Notice): void;
   /** Executes a failover that the cluster approved. */
   failover(decided: Extract<HostEffect, { readonly kind: "failover" }>): void;
+  /** The leader has executed or refused a forwarded admin command. */
+  commandResult(request: string, refusal: string | undefined): void;
   stopPgpool(mode: "smart" | "fast" | "immediate"): void;
   reload(): void;
   rotateLog(): void;
@@ -196,6 +198,9 @@ export class HostSide {
         return;
       case "failover":
         pgpool.failover(effect);
+        return;
+      case "command_result":
+        pgpool.commandResult(effect.request, effect.refusal);
         return;
       case "answer":
         this.answer(effect.client, effect.answer);

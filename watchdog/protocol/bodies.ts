@@ -185,6 +185,8 @@ export const REQUEST_FLAGS = {
   update: 8,
   /** A switchover by promotion, since 4.3. */
   promote: 16,
+  /** An operator is waiting for the result. Pgpool-II and earlier releases ignore it. */
+  operator: 64,
 } as const;
 
 /** FAILOVER FUNCTION and ONLINE RECOVERY. */
@@ -341,9 +343,9 @@ export type ClusterCommand = LocalSecrets & {
   readonly args: readonly { readonly name: string; readonly value: string }[];
 };
 
-const ARGS_MAX = 16;
+export const ARGS_MAX = 16;
 /** The size of the buffer in 4.x. */
-const ARG_LENGTH_MAX = 63;
+export const ARG_LENGTH_MAX = 63;
 
 export const encodeClusterCommand = (command: ClusterCommand): Uint8Array =>
   writeJson({

@@ -37,6 +37,10 @@ export class FailoverDecisions implements WatchdogPeers {
     return request.kind === "detach" ? "quarantine" : "cancelled";
   }
 
+  async otherLeader(): Promise<string | undefined> {
+    return await this.#cluster?.otherLeader();
+  }
+
   async notifyFollowPrimary(begins: boolean): Promise<void> {
     if (this.hasControl) await this.#cluster?.notifyFollowPrimary(begins);
   }

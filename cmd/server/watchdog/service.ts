@@ -7,13 +7,7 @@ import { randomInt } from "node:crypto";
 import { hostname, type as systemName } from "node:os";
 import { ConfigError } from "../../../core/base/errors.ts";
 import type { Log, ProcessControl } from "../../../core/base/ports.ts";
-import {
-  type ClusterState,
-  detachedPrimary,
-  type NodeId,
-  nodeId,
-} from "../../../core/base/state.ts";
-import { clampDelay } from "../../../core/base/timer.ts";
+import { type ClusterState, hasPrimary, nodeId } from "../../../core/base/state.ts";
 import type { Config } from "../../../core/config/schema.ts";
 import { promotesInternally } from "../../../core/failover/promotion/promotion_limits.ts";
 import type { RecordStore } from "../../../core/failover/synchronous/record_store.ts";
@@ -34,10 +28,8 @@ import {
   callOf,
   decisionMessage,
   detachmentOf,
-  isApplied,
   isOverdue,
   needsConfirmation,
-  requestsOf,
   summaryOf,
   viewOf,
 } from "../../../watchdog/election/requests.ts";
@@ -53,7 +45,6 @@ import { checkMonitored } from "../../../watchdog/host/interfaces.ts";
 import type { ReplicaFile } from "../../../watchdog/network/majority_store.ts";
 import {
   type DetachedPrimary,
-  type FailoverFunction,
   type FailoverResult,
   NO_SECRETS,
 } from "../../../watchdog/protocol/bodies.ts";
@@ -67,6 +58,7 @@ import { WatchdogService } from "../../../watchdog/watchdog.ts";
 import { requireValidTls, TlsWatcher } from "../auth/tls_watcher.ts";
 import { lookupHost } from "../process/host_lookup.ts";
 import { provesAbsence, tlsOf, watchedEtcdOf } from "./connections.ts";
+import { ForwardedCommands } from "./forwarded_commands.ts";
 import { awaitDetachAcks, LeaderSync } from "./leader_sync.ts";
 import { bindPort, type LifeCheckOptions, startLifeCheck } from "./life_check.ts";
 import { ClusterRecovery } from "./recovery.ts";
@@ -91,7 +83,6 @@ export type WatchdogServerDeps = {
 /** Vote retries during a leader election. */
 const RETRIES = 10;
 const RETRY_MS = 1000;
-const REMOTE_FAILOVER_TIMEOUT_MS = 10_000;
 /** A shutdown without clients finishes within this time. */
 const OBSERVE_DELAY_MS = 100;
 
@@ -122,6 +113,13 @@ export class Watchdog implements WatchdogPeers {
     service: () => this.#service,
     clients: () => this.#server?.clients,
     isStopped: () => this.#isStopped,
+  });
+  readonly #forwarded = new ForwardedCommands({
+    leaderSync: this.#leaderSync,
+    log: () => this.#log,
+    timeoutMs: () => this.#options.config().recovery_timeout * 1000,
+    otherLeader: () => this.otherLeader(),
+    broadcast: (name, args) => this.command(name, args),
   });
   #lastSummary = "";
   /**
@@ -215,7 +213,8 @@ export class Watchdog implements WatchdogPeers {
   get #pgpool(): LocalPgpool {
     return {
       notify: (notice) => this.#onNotice(notice),
-      failover: (decided) => this.#onDecision(decided.name, decided.nodes, decided.flags),
+      failover: (call) => this.#server && void this.#forwarded.execute(this.#server.cluster, call),
+      commandResult: (request, refusal) => this.#forwarded.onResult(request, refusal),
       stopPgpool: (mode) => this.#server?.process.stop(mode),
       reload: () => this.#server?.process.reload(),
       rotateLog: () => void this.#server?.process.rotateLog(),
@@ -376,6 +375,16 @@ export class Watchdog implements WatchdogPeers {
     return this.#service.view.isFollowing;
   }
 
+  async otherLeader(): Promise<string | undefined> {
+    if (this.#isStopped || this.#service.isConfirmedLeader) return undefined;
+    const response = await this.#service.request({ kind: "node_list", node: -1 });
+    const nodes = response.kind === "node_list" ? response.list.nodes : undefined;
+    const leader = nodes?.find(
+      ({ id, state }) => state === "LEADER" && id !== this.#rules().self.id,
+    );
+    return leader && `${leader.hostName}:${leader.pgpoolPort}`;
+  }
+
   async notifyFollowPrimary(begins: boolean): Promise<void> {
     const LockingOperation = begins ? "acquire" : "release";
     await this.command("APPLY_LOCK_ON_STANDBY", { StandbyLockType: "1", LockingOperation });
@@ -404,7 +413,8 @@ export class Watchdog implements WatchdogPeers {
   }
 
   async #decide(call: Call, details: RequestDetails): Promise<ClusterDecision> {
-    const oldPrimary = this.#server?.cluster.state.primary;
+    const { cluster } = this.#server ?? {};
+    const oldPrimary = cluster?.state.primary;
     const since = performance.now();
     for (let tries = 0; ; tries++) {
       const result = await this.#vote(call);
@@ -421,8 +431,8 @@ export class Watchdog implements WatchdogPeers {
         case "quarantine":
           return "quarantine";
         case "wait":
-          if (result !== "WILL_BE_DONE") return "open";
-          return await this.#awaitLeader(call, oldPrimary, needsConfirmation(call, details));
+          if (result !== "WILL_BE_DONE" || cluster === undefined) return "open";
+          return await this.#forwarded.awaitLeader(cluster, call, details, oldPrimary);
         case "retry":
         case "cancelled":
         case "refused":
@@ -481,14 +491,6 @@ export class Watchdog implements WatchdogPeers {
     if (failed.length > 0) await cluster.revote();
   }
 
-  /** Executes a failover that the cluster has agreed on. */
-  #onDecision(name: FailoverFunction, nodes: readonly number[], flags: number): void {
-    const server = this.#server;
-    if (server === undefined) return;
-    for (const request of requestsOf(name, nodes, flags))
-      void server.cluster.execute(request, "requested through the watchdog");
-  }
-
   // --- Backends ---
 
   #stateChanged(state: ClusterState): void {
@@ -504,10 +506,8 @@ export class Watchdog implements WatchdogPeers {
   }
 
   #publishBackends(state: ClusterState): void {
-    // Peers poll every second during the search, and must not use a node before it is fully
-    // attached.
-    const isSearching = this.#detached !== undefined && state.lostPrimary !== undefined;
-    if (isSearching && state.ongoing === "failback") return;
+    // An attach is refused if the server turns out to be a second primary, so peers must not see it early.
+    if (hasPrimary(state) && state.ongoing === "failback") return;
     this.#detached = detachmentOf(state, this.#leaderSync.detached ?? this.#detached);
     this.#service.updateBackends(viewOf(state, this.#isSearchDone, this.#detached));
   }
@@ -516,34 +516,6 @@ export class Watchdog implements WatchdogPeers {
   #announceFailover(begins: boolean): void {
     if (this.#service.isConfirmedLeader)
       void this.#service.request({ kind: "failover_indication", begins });
-  }
-
-  /** Waits until the leader's result is visible on this node, or until the timeout. */
-  async #awaitLeader(
-    call: Call,
-    oldPrimary: NodeId | undefined,
-    mustConfirm: boolean,
-  ): Promise<ClusterDecision> {
-    const { cluster } = this.#server ?? {};
-    let wasDetached = false;
-    const isDone = () => {
-      if (cluster === undefined) return true;
-      wasDetached ||= detachedPrimary(cluster.state) !== undefined;
-      return isApplied(call, cluster.state, oldPrimary, wasDetached);
-    };
-    const { recovery_timeout: seconds } = this.#options.config();
-    const timeoutMs = mustConfirm ? seconds * 1000 : 0;
-    const { promise: timeout, resolve } = Promise.withResolvers<"late">();
-    const timer = setTimeout(
-      () => resolve("late"),
-      clampDelay(Math.max(REMOTE_FAILOVER_TIMEOUT_MS, timeoutMs)),
-    );
-    while (!isDone() && (await Promise.race([this.#leaderSync.next(), timeout])) !== "late");
-    clearTimeout(timer);
-    if (isDone() || !mustConfirm) return "done_elsewhere";
-    const what = call.name === "FAILBACK_REQUEST" ? "attached the node" : "executed the command";
-    this.#log.write("WARNING", `the leader has not ${what} in time`);
-    return "cancelled";
   }
 
   async #startLifeCheck(): Promise<void> {

@@ -74,7 +74,9 @@ export type ClusterDecision =
   | "done_elsewhere"
   /** Peer votes are still pending. */
   | "open"
-  | "cancelled";
+  | "cancelled"
+  /** The leader refused the request, or did not execute it in time. */
+  | Extract<AdminResult, { readonly kind: "refused" }>;
 
 export type RequestDetails = {
   /** An admin command, which needs no votes. */
@@ -112,6 +114,8 @@ export interface WatchdogPeers {
   waitForPeers(drainMs: number): Promise<void>;
   /** Asks the leader, or etcd, whether this node is still the primary. Never rejects. */
   confirmPrimary(node: NodeId): Promise<boolean>;
+  /** The address of the leader, if that is another pgpool. */
+  otherLeader(): Promise<string | undefined>;
   /** Whether another pgpool is running follow_primary_command. */
   readonly isFollowing: boolean;
   /**

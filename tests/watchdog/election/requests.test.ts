@@ -5,6 +5,8 @@ import type { FailoverRequest } from "../../../core/failover/transitions/failove
 import {
   type Call,
   callOf,
+  type ForwardedWait,
+  forwardedOutcome,
   isApplied,
   isOverdue,
   needsConfirmation,
@@ -149,5 +151,38 @@ describe("a command that no leader accepts", () => {
 
   test("has no timeout if it is internal", () => {
     expect([order, vote].map((details) => isOverdue(details, 8000))).toEqual([false, false]);
+  });
+});
+
+describe("a forwarded command without a visible effect", () => {
+  const [attach, detach] = ["FAILBACK_REQUEST", "DEGENERATE_BACKEND_REQUEST"] as const;
+  const late = { elapsedMs: 10_000 };
+  test.each<[string, typeof attach | typeof detach, Partial<ForwardedWait>, string]>([
+    ["waits", detach, late, "waits"],
+    ["fails with the leader's reason", attach, { result: { kind: "refused", why: "no" } }, '"no"'],
+    ["succeeds on the leader's word", attach, { result: { kind: "done" } }, "done"],
+    ["times out", attach, { elapsedMs: 90_000 }, "the leader db1:9999 has not attached"],
+    ["fails soon without that leader", detach, { ...late, hasLeaderChanged: true }, "has not"],
+    [
+      "does not wait for a long failover",
+      detach,
+      { ...late, state: state(0, "up", "down") },
+      "done",
+    ],
+  ])("%s", (_, name, changes, expected) => {
+    const outcome = forwardedOutcome(
+      { name, flags: 0, nodes: [1] },
+      { ...order, isAwaited: true },
+      {
+        state: state(0, "up", "up"),
+        elapsedMs: 0,
+        timeoutMs: 90_000,
+        leader: "db1:9999",
+        hasLeaderChanged: false,
+        result: undefined,
+        ...changes,
+      },
+    );
+    expect(JSON.stringify(outcome ?? "waits")).toContain(expected);
   });
 });

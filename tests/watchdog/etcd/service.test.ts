@@ -23,6 +23,7 @@ const pgpool = {
   stopPgpool: nothing,
   reload: nothing,
   rotateLog: nothing,
+  commandResult: nothing,
   enterRecovery: nothing,
   leaveRecovery: nothing,
   clientCount: () => 0,

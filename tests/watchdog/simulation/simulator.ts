@@ -392,6 +392,7 @@ export class Simulator {
       case "stop_pgpool":
       case "reload":
       case "rotate_log":
+      case "command_result":
       case "enter_recovery":
         return void this.#hold(host);
       case "leave_recovery":
