@@ -56,6 +56,8 @@ export class PendingResponse {
   interrupted = false;
   /** The response for the client when the node was lost. */
   lossResponse: Uint8Array | undefined;
+  /** The message is a COMMIT or ROLLBACK that was lost with the server of its block. */
+  endsLostBlock = false;
   /** Sent to the client before this internal message's error. */
   beforeError: Uint8Array | undefined;
   /**
@@ -125,6 +127,7 @@ export class PendingResponse {
     this.onSuccess = undefined;
     this.collect = undefined;
     this.lossResponse = undefined;
+    this.endsLostBlock = false;
     this.beforeError = undefined;
     this.errorOverride = undefined;
     this.hasLostPart = false;

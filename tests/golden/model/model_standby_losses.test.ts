@@ -53,6 +53,10 @@ test.each([
     "a ROLLBACK that is lost with the read before it ends the block",
     `Q BEGIN | Q SELECT 1 | Q SELECT 2 | P r ROLLBACK | D S r | B "" r | D P "" | E "" | S | Q ${write}`,
   ],
+  [
+    "a request before a pipelined COMMIT reports the block as failed",
+    `Q BEGIN | P s SELECT 1 | B "" s | E "" | P s BEGIN | B "" s | E "" | S | Q COMMIT | Q ${write}`,
+  ],
 ])("%s", (_, line) => {
   for (const sendsFatal of [false, true])
     check(false, scriptOf(line), { node: 1, sendsFatal, turns: [] });

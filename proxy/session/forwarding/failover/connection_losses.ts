@@ -167,9 +167,11 @@ export class ConnectionLosses {
     // error of its Execute does that.
     responses.splitBatch();
     const end = hadBlock ? pendingEnd(link) : [];
-    for (const pending of end.slice(0, -1)) pending.lossResponse = ackOf(pending);
+    for (const pending of end) {
+      if (pending === end.at(-1)) pending.endsLostBlock = true;
+      else pending.lossResponse = ackOf(pending);
+    }
     const lost = responses.drop(link, error);
-    if (end.length > 0) block.end();
     if (lost !== "none") this.#failTransaction(lost);
     responses.proceed();
     if (!isRetried) this.#session.nodesChanged();

@@ -106,7 +106,8 @@ export class ResponseEffects implements EffectEvents {
     if (!pending.failed) pending.onSuccess?.(pending);
     // A Sync that COPY has ignored ends nothing, and the node's status is still that of an earlier request.
     if (pending.kind === "Sync" && pending.isRead === "no") return;
-    if (endsRequest(pending)) {
+    if (pending.endsLostBlock) block.end();
+    if (endsRequest(pending) || pending.endsLostBlock) {
       block.onReady(link);
       router.onReady(transaction.reportedStatus);
     }
