@@ -106,7 +106,10 @@ export class ResponseEffects implements EffectEvents {
     if (!pending.failed) pending.onSuccess?.(pending);
     // A Sync that COPY has ignored ends nothing, and the node's status is still that of an earlier request.
     if (pending.kind === "Sync" && pending.isRead === "no") return;
-    if (pending.endsLostBlock) block.end();
+    if (pending.endsLostBlock) {
+      block.end();
+      router.onTransactionOver();
+    }
     if (endsRequest(pending) || pending.endsLostBlock) {
       block.onReady(link);
       router.onReady(transaction.reportedStatus);
