@@ -50,6 +50,8 @@ export class SessionModel {
   #isRoutine = false;
   /** Only a statement that is not yet sent waits for a poll. The facts of one that ran must not expire. */
   isDeciding = true;
+  /** The statement had a route, and has waited for a connection since. A poll on a standby would cost its place in that queue. */
+  isRerouting = false;
 
   constructor(
     catalog: DatabaseCatalog,
@@ -80,7 +82,8 @@ export class SessionModel {
     // Other sessions keep using the model during a poll. This one must finish it, which can take several queries.
     if (this.isDeciding && this.#isRoutine && this.#read?.sql !== undefined) return undefined;
     const { source } = this;
-    const changes = this.#session.ranDdl ? undefined : source.confirmedChanges(!this.isDeciding);
+    const mayBeDue = !this.isDeciding || this.isRerouting;
+    const changes = this.#session.ranDdl ? undefined : source.confirmedChanges(mayBeDue);
     if (changes === undefined) return undefined;
     if (kind === undefined || name === undefined)
       return changes === "none" ? source.model : undefined;

@@ -280,7 +280,10 @@ export class ForwardedRequests implements RequestHandler {
     if (this.#parts.nodes.isPooled && !this.#parts.segment.isOpen) this.#parts.retiring?.drop();
     if (!this.#parts.ended) followPrimary(this.#parts);
     if (this.#parts.ended) return;
+    const { model } = this.router.catalog;
+    model.isRerouting = this.#parts.nodes.hasQueuedStatement;
     stream.resume();
+    model.isRerouting = false;
     if (!stream.isBusy) this.#parts.control.openIfDue();
   }
 

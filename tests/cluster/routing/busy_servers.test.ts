@@ -205,6 +205,25 @@ describe.each(["strict", "global"])("while the primary's pool is full, with %s",
     await holder.rows("COMMIT");
     expect(await next(client)).toBe(String(primary.port));
   });
+
+  test("a call of a known function keeps its place when a catalog poll becomes due", async () => {
+    await using own = new Scope();
+    const client = await login(own, "standby", impatient);
+    await primary.sql(`CREATE FUNCTION volatile_port_${level}() RETURNS text LANGUAGE sql
+      AS $$ SELECT current_setting('port') $$`);
+    const call = query(`SELECT volatile_port_${level}()`);
+    await next(client, call);
+    const holder = await fillPrimary(own);
+    client.send(call);
+    // Longer than a model stays current while the full pool delays the background poll.
+    await eventually(async () =>
+      (await holder.rows("SHOW pool_server_pools")).some(
+        ({ longest_wait }) => Number(longest_wait) > 4,
+      ),
+    );
+    await holder.rows("COMMIT");
+    expect(await next(client)).toBe(String(primary.port));
+  });
 });
 
 describe("load_balance_policy = adaptive", () => {

@@ -25,6 +25,8 @@ export class SessionNodes {
   readonly #session: NodesContext;
   /** Which messages must wait until no responses are pending. */
   #blocked: "nothing" | "statements" | "all" = "nothing";
+  /** Whether the last connection was requested for a routed statement, which had to wait for it. */
+  hasQueuedStatement = false;
 
   constructor(session: NodesContext) {
     this.#session = session;
@@ -83,7 +85,11 @@ export class SessionNodes {
   mayFollow(link: NodeLink, analysis?: StatementAnalysis): boolean {
     const { losses, ports, responses, settings } = this.#session;
     if (link.lost && (this.#needsPrimary(link) || losses.awaitsShutdownCheck(link))) return false;
-    if (responses.empty) return ports.leases?.acquire(link) ?? settings.applyTo(link);
+    if (responses.empty) {
+      const isAcquired = ports.leases?.acquire(link);
+      this.hasQueuedStatement = isAcquired === false && analysis !== undefined;
+      return isAcquired ?? settings.applyTo(link);
+    }
     if (this.#blocked === "all" || !responses.isOnlyPendingOn(link)) return false;
     if (!settings.areOn(link)) return false;
     if (analysis !== undefined && this.#isAdmitted(analysis)) return true;

@@ -249,6 +249,7 @@ export class FastPathSession implements FastPathHost {
   }
 
   stall(bytes: Uint8Array): void {
+    this.#session.nodes.hasQueuedStatement = true;
     this.#session.stream.unshift(bytes);
   }
 

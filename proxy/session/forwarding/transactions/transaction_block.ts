@@ -331,7 +331,7 @@ export class TransactionBlock implements BlockLocation {
     const leading = this.log?.leading;
     if (responses.empty && leading !== undefined)
       ports.leases?.beforeStatement(leading.analysis, leading.sql, false);
-    if (responses.empty && nodes.mayFollow(link)) {
+    if (responses.empty && nodes.mayFollow(link, statement?.analysis)) {
       const isFollowed =
         statement !== undefined &&
         follower !== "nothing" &&
