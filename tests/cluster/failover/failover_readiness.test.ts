@@ -35,7 +35,8 @@ test("synchronous standbys stay recorded while they reconnect, but not for long"
       const [primary, first, second] = nodes as [Postgres, Postgres, Postgres];
       await primary.sql("CREATE TABLE acked (id int)");
       await pgpool.logged(/timeline 1: server1, server2/, deadlineMs);
-      const logged = pgpool.log().length;
+      const recorded = () => pgpool.log().match(/(?<=synchronous standbys of .*: ).*/g) ?? [];
+      const changes = recorded().length;
       const load = new Load(pgpool, 1);
       const untilCommits = () => load.untilAcked(load.acked.length + 10);
       try {
@@ -50,17 +51,19 @@ test("synchronous standbys stay recorded while they reconnect, but not for long"
         await primary.stop();
         await primary.start();
         await untilCommits();
-        expect(pgpool.log().slice(logged)).not.toContain("synchronous standbys of");
+        await pgpool.kill();
+        await primary.stop("immediate");
+        await primary.start();
+        await pgpool.start();
+        await untilCommits();
+        // The restarted pgpool logs the record that it finds.
+        expect(recorded().slice(changes)).toEqual(["server1, server2"]);
 
         await second.sql(
           `ALTER SYSTEM SET primary_conninfo = 'host=${primary.host} port=${primary.port} user=nobody application_name=server2'`,
         );
         await second.reload();
-        await eventually(
-          () => pgpool.log().slice(logged),
-          (log) => /timeline 1: server1$/m.test(log),
-          { deadlineMs },
-        );
+        await eventually(recorded, (lists) => lists.at(-1) === "server1", { deadlineMs });
         await untilCommits();
       } finally {
         await load.stop();
