@@ -13,7 +13,8 @@ export const crashFaults = {
   "crash-primary-repeatedly": {
     failsPrimary: true,
     async inject(context) {
-      const { primary, standbys, rng } = context;
+      const { workload, primary, standbys, rng } = context;
+      const observedBefore = new Set(workload.observedIds);
       await withDefaultRetryInterval(standbys, async () => {
         for (let crash = 0; crash < CRASHES; crash++) {
           await crashProcess(primary);
@@ -21,6 +22,9 @@ export const crashFaults = {
         }
         await killPrimary(context);
       });
+      // PostgreSQL's crash recovery makes the commits visible that were waiting for a standby.
+      for (const id of workload.observedIds.difference(observedBefore))
+        workload.observedIds.delete(id);
     },
   },
   "crash-standby-repeatedly": {
