@@ -4,11 +4,11 @@ import {
   type Fault,
   type FaultContext,
   pauseAroundTimeouts,
+  pauseBeyondTimeouts,
   pick,
   untilReplaced,
 } from "./actions.ts";
 import { createForeignServers } from "./cluster.ts";
-import { hasFencing } from "./topologies.ts";
 
 /** Longer than pgpool needs to send reads to the server. */
 const MIN_DURATION_MS = 3000;
@@ -25,13 +25,12 @@ export const addressFaults = {
     inject: (context) => withOtherCluster(context, (server) => moveStandby(context, server)),
   },
   "move-primary-address-to-other-cluster": {
-    // The real primary keeps running.
-    requires: hasFencing,
-    failsPrimary: true,
     inject: (context) =>
       withOtherCluster(context, async (server) => {
         await move(context, context.primary, server);
-        await untilReplaced(context);
+        // The real primary keeps running, and only its standbys can fence it.
+        const isFenced = context.cluster.topology.fencing === "synchronous";
+        await (isFenced ? untilReplaced(context) : pauseBeyondTimeouts(context));
       }),
   },
 } as const satisfies Record<string, Fault>;

@@ -57,10 +57,27 @@ type PromotionDecision =
 export const SUSPENDED = "automatic failover is suspended (auto_promote = off)";
 
 export function decidePromotion(observed: PromotionInput): PromotionDecision {
-  const relevant = withoutForeignStandbys(withoutStaleStreams(observed));
+  const relevant = withoutForeignStandbys(withoutStaleStreams(withMovedPrimary(observed)));
   const input = withRecordedStandbys(withoutStoppedSuccessor(relevant));
   const decision = decideWithAttached(input);
   return (decision.kind === "wait" && reattachment(input)) || decision;
+}
+
+/**
+ * No standby can stream from another cluster, so one that streams shows that only the address has moved.
+ * The primary still runs, and fence_command would stop the wrong server.
+ */
+function withMovedPrimary(input: PromotionInput): PromotionInput {
+  const { lost, oldPrimary, standbys, detached, primaryInfo } = input;
+  if (oldPrimary.kind !== "refused" || !oldPrimary.isForeign) return input;
+  const isRunning = [...standbys, ...detached].some(
+    ({ systemIdentifier, streaming, fencedPrimary }) =>
+      systemIdentifier === primaryInfo?.systemIdentifier && (streaming || fencedPrimary === lost),
+  );
+  if (!isRunning) return input;
+  const why = "its address leads to another cluster";
+  const moved = { kind: "unclear", why, isAlive: false } as const;
+  return { ...input, oldPrimary: moved, fence: "none", mayBeRestarting: false };
 }
 
 /** Streaming indicates that the old primary may be in use. One that lacks commits is not. */

@@ -6,7 +6,12 @@ import type { SynchronousRecord } from "../synchronous/synchronous_record.ts";
 /** The state of the server at the address of the lost primary. */
 export type OldPrimary =
   /** No server listens there, or with `lacksCommits`, one that pgpool does not accept as the primary. */
-  | { readonly kind: "refused"; readonly lacksCommits?: boolean }
+  | {
+      readonly kind: "refused";
+      readonly lacksCommits?: boolean;
+      /** That server belongs to another cluster. */
+      readonly isForeign?: boolean;
+    }
   /** The server responds, as a primary or a standby. */
   | { readonly kind: "primary" }
   | { readonly kind: "standby" }

@@ -211,7 +211,10 @@ export class Promotion {
       if (input.oldPrimary.kind === "refused" && lost.mayReturn)
         this.#monitor.markStopped(lost.node);
       const hasFence = input.standbys.some(({ fencedPrimary }) => fencedPrimary === lost.node);
-      const lacksCommits = input.oldPrimary.kind === "refused" && input.oldPrimary.lacksCommits;
+      const { oldPrimary } = input;
+      // The WAL senders of another cluster must be left alone.
+      const lacksCommits =
+        oldPrimary.kind === "refused" && oldPrimary.lacksCommits && !oldPrimary.isForeign;
       switch (decision.kind) {
         case "return":
           this.#ports.log.write("LOG", `the primary is reachable again: node ${lost.node}`);
@@ -526,13 +529,23 @@ export class Promotion {
   /** A primary that returns without its commits is never used again, like one that stays down. */
   async #probeLost(node: NodeId): Promise<OldPrimary> {
     const found = await this.#probe(node);
-    if (found.kind !== "primary") return found;
+    if (found.kind !== "primary" && found.kind !== "standby") return found;
     try {
-      const lacksCommits = await this.#ports.lacksCommits(node);
-      return lacksCommits ? { kind: "refused", lacksCommits } : found;
+      if (found.kind === "primary" && !(await this.#ports.lacksCommits(node))) return found;
+      const isForeign = await this.#isForeign(node);
+      if (found.kind === "standby" && !isForeign) return found;
+      return { kind: "refused", lacksCommits: true, isForeign };
     } catch (error) {
       return { kind: "unclear", why: reasonOf(error), isAlive: true };
     }
+  }
+
+  async #isForeign(node: NodeId): Promise<boolean> {
+    const expected = this.#ports.lastPrimary.record?.lineage.systemIdentifier;
+    if (expected === undefined) return false;
+    const sql = "SELECT system_identifier FROM pg_catalog.pg_control_system()";
+    const [row] = await this.#withNode(node, (backend) => queryRows(backend, sql));
+    return row?.[0] !== expected;
   }
 
   /** One that lacks commits is not attached. It still blocks a promotion, since clients may be using it. */

@@ -646,6 +646,11 @@ describe("synchronous fencing", () => {
     standbys: [connected(1), connected(2)],
   };
   const returned = { kind: "primary" } as const;
+  const foreign = { kind: "refused", lacksCommits: true, isForeign: true } as const;
+  const moved = {
+    oldPrimary: foreign,
+    standbys: [connected(1, { streaming: true }), connected(2)],
+  };
   const starting = { ...silent, isStartingUp: true };
   const delayed = [fenced(1), fenced(2, { hasReceiver: true, isDelayed: true })];
   const partial = [fenced(1), connected(2)];
@@ -709,6 +714,17 @@ describe("synchronous fencing", () => {
       "unless this leader began the fence",
       { oldPrimary: returned, standbys: [fenced(1), fenced(2)], isOwnFence: true },
       "return",
+    ],
+    ["a primary whose address has moved", moved, "disconnect 1,2"],
+    [
+      "which fence_command cannot stop",
+      { ...moved, synchronousFencing: false, fence: "possible" },
+      "its address leads to another cluster",
+    ],
+    [
+      "unless nothing streams from it",
+      { ...moved, synchronousFencing: false, standbys: [standby(1), standby(2)] },
+      "promote 1",
     ],
     ["a primary in crash recovery stays", { oldPrimary: starting }, "is starting up"],
     [
