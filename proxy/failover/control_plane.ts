@@ -20,6 +20,8 @@ import { isFailoverExternal } from "../../core/config/external_failover.ts";
 import type { BackendConfig, Config } from "../../core/config/schema.ts";
 import { movedServer } from "../../core/config/server_move.ts";
 import type { HealthInput, NodeHealth } from "../../core/failover/health/health.ts";
+import type { PrimaryChange } from "../../core/failover/primary/primary_change.ts";
+import { promotesInternally } from "../../core/failover/promotion/promotion_limits.ts";
 import {
   hasBuiltinSwitchover,
   isBuiltinSwitchover,
@@ -182,7 +184,7 @@ export class ControlPlane implements ClusterControl, EngineControl {
       mayCheck: () =>
         !this.#failover.busy && !this.#failover.following && peers?.isFollowing !== true,
       setStatsReaders: (users) => this.#statsReaders.set(users),
-      onPrimaryChange: (change) => void this.#failover.request({ kind: "succeed", ...change }),
+      onPrimaryChange: (change) => void this.#onPrimaryChange(change),
       attachPromoted: (node) => {
         if (!this.#isLeader) return;
         const cause = "it was promoted while detached";
@@ -587,6 +589,22 @@ export class ControlPlane implements ClusterControl, EngineControl {
   ): void {
     const cause = `${failure}: ${why}`;
     void this.#failover.request({ kind: "detach", nodes: [node], why }, { switchover, cause });
+  }
+
+  /** A standby of another cluster at the primary's address is a failure, not a change of roles. */
+  async #onPrimaryChange(change: PrimaryChange): Promise<void> {
+    const { primary } = this.state;
+    const mayBeForeign = change.primary === undefined && promotesInternally(this.#config);
+    const isForeign =
+      mayBeForeign &&
+      primary !== undefined &&
+      (await this.#promotion.isForeign(primary).catch(() => false));
+    if (mayBeForeign && this.state.primary !== primary) return;
+    if (!isForeign) await this.#failover.request({ kind: "succeed", ...change });
+    else if (this.#isLeader) {
+      const why = "its address leads to a standby of another cluster";
+      await this.#failover.request({ kind: "detach", nodes: [primary], why }, { confirmed: true });
+    }
   }
 
   /**

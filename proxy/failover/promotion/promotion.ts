@@ -532,7 +532,7 @@ export class Promotion {
     if (found.kind !== "primary" && found.kind !== "standby") return found;
     try {
       if (found.kind === "primary" && !(await this.#ports.lacksCommits(node))) return found;
-      const isForeign = await this.#isForeign(node);
+      const isForeign = await this.isForeign(node);
       if (found.kind === "standby" && !isForeign) return found;
       return { kind: "refused", lacksCommits: true, isForeign };
     } catch (error) {
@@ -540,7 +540,8 @@ export class Promotion {
     }
   }
 
-  async #isForeign(node: NodeId): Promise<boolean> {
+  /** Whether the server belongs to another cluster than the last primary. */
+  async isForeign(node: NodeId): Promise<boolean> {
     const expected = this.#ports.lastPrimary.record?.lineage.systemIdentifier;
     if (expected === undefined) return false;
     const sql = "SELECT system_identifier FROM pg_catalog.pg_control_system()";
