@@ -20,6 +20,7 @@ import { Engine } from "../../proxy/engine/engine.ts";
 import { engineClock } from "../../proxy/engine/engine_clock.ts";
 import { fenceLogin } from "../../proxy/failover/health/probes.ts";
 import { promotionLogin } from "../../proxy/failover/promotion/promotion_queries.ts";
+import { LimitShares } from "../../proxy/pool/shared/limit_shares.ts";
 import { backendLoginOf } from "../../proxy/server/connection.ts";
 import { MonitorConnections } from "../../proxy/server/monitor_connections.ts";
 import { adoptDescriptor } from "../../proxy/transport/bun.ts";
@@ -197,6 +198,11 @@ class Worker {
     };
     const { part, state, slots, borrowedClientSlots } = setup;
     const ddlNotifier = new DdlNotifier((databases) => main.notify("onDdl", databases));
+    const clock = engineClock(setup.clockOffsetMs);
+    const shares = new LimitShares({
+      clock,
+      request: (keys) => main.notify("requestShares", keys),
+    });
     const engine = new Engine({
       ...depsOf(setup.files),
       config: setup.config,
@@ -236,6 +242,7 @@ class Worker {
         slots,
         sharedPlaces: borrowedClientSlots,
         others: {
+          shares,
           nodeOfPid: (pid) => {
             const servers = this.#fetchReports("", "brief")?.reports.flatMap(
               (report) => report.servers,
@@ -254,7 +261,7 @@ class Worker {
         },
       },
       log,
-      clock: engineClock(setup.clockOffsetMs),
+      clock,
       timeOfDay: Date.now,
       steadyClock: () => performance.now(),
       random: Math.random,
@@ -305,6 +312,7 @@ class Worker {
       },
       areAllSlotsLongLived: () => engine.clients.areAllSlotsLongLived(),
       lendClientSlot: () => engine.clients.lendClientSlot(),
+      exchangeShares: (loans) => shares.exchange(loans),
       takeSlots: (given) => {
         engine.slots.adopt(given);
         this.#loadChanged();

@@ -362,6 +362,11 @@ export class Authenticator {
     };
   }
 
+  /** Whether pgpool itself has checked the client's credentials. */
+  get isVerified(): boolean {
+    return this.#proof?.kind === "verified";
+  }
+
   /** Whether an exchange with the client is in progress, so the login must not be interrupted. */
   get isPrompting(): boolean {
     return this.#pendingPrompts > 0;

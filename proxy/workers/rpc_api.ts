@@ -16,6 +16,7 @@ import type { PoolEffects } from "../../core/sql/analysis/pool_effects.ts";
 import type { CommandMessage } from "../../core/wire/peer_commands.ts";
 import type { Operator } from "../client/console.ts";
 import type { ClientDirectory } from "../client/signals/other_engines.ts";
+import type { Loan, ShareUsage } from "../pool/shared/limit_shares.ts";
 import type { SlotRecord } from "../pool/slots/slots.ts";
 import type { CancelKey } from "../server/cancel_keys.ts";
 import type { EngineControl } from "../server/engine_control.ts";
@@ -86,6 +87,8 @@ export interface WorkerApi extends ClientDirectory {
   areAllSlotsLongLived(): boolean;
   /** False if it has no spare max_client_conn slot. */
   lendClientSlot(): boolean;
+  /** See `LimitShares.exchange`. */
+  exchangeShares(loans: readonly Loan[]): readonly (ShareUsage | undefined)[];
   invalidatePools(effects: PoolEffects): void;
   onDdl(databases: DdlDatabases): void;
   loginEnded(origin: LoginOrigin, succeeded: boolean): void;
@@ -113,6 +116,8 @@ export interface MainApi extends Omit<EngineControl, "healthOf">, ClientDirector
   loginEnded(origin: LoginOrigin, succeeded: boolean): void;
   findSlot(): Promise<boolean>;
   borrowClientSlot(): Promise<boolean>;
+  /** Its clients wait at these connection limits. */
+  requestShares(keys: readonly string[]): void;
   areAllSlotsLongLived(): Promise<boolean>;
 }
 

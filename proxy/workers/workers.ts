@@ -31,6 +31,7 @@ import { ActiveDrains } from "./active_drains.ts";
 import { exportLoadedFiles } from "./loaded_files.ts";
 import { Reports } from "./reports.ts";
 import type { MainApi, WorkerLoad, WorkerSetup } from "./rpc_api.ts";
+import { ShareBalancer } from "./share_balancer.ts";
 import { SlotBalancer } from "./slot_balancer.ts";
 import { WorkerProcess, type WorkerProgram } from "./worker_process.ts";
 
@@ -82,6 +83,7 @@ export class Workers implements ClientService {
   /** By index; undefined while one is being started. */
   readonly #workers: (WorkerProcess | undefined)[] = [];
   readonly #slots: SlotBalancer;
+  readonly #shares: ShareBalancer;
   /** Net max_client_conn slots borrowed, per worker. */
   readonly #borrowedClientSlots: number[];
   readonly #reports: Reports;
@@ -100,6 +102,11 @@ export class Workers implements ClientService {
     this.#log = options.log;
     this.#state = options.engine.cluster.draining.published;
     this.#slots = new SlotBalancer(this.#engine.slots.all, options.count, this.#engine.clock);
+    this.#shares = new ShareBalancer(
+      options.count,
+      (index, loans) => this.#workers[index]?.calls.call("exchangeShares", [loans]),
+      () => performance.now(),
+    );
     this.#borrowedClientSlots = Array.from({ length: options.count }, () => 0);
     this.#reports = new Reports(() => this.#serving);
   }
@@ -183,6 +190,8 @@ export class Workers implements ClientService {
     this.#drains.applyTo(worker);
     const late = this.#slots.of(index).filter((slot) => !setup.slots.includes(slot));
     if (late.length > 0) worker.calls.notify("takeSlots", late);
+    const loans = this.#shares.loansOf(index);
+    if (loans.length > 0) worker.calls.notify("exchangeShares", loans);
     this.#workers[index] = worker;
     void worker.exited.then((exitReason) => this.#onExit(index, worker, { exitReason, startedAt }));
     this.#dispatchWaiting();
@@ -275,6 +284,7 @@ export class Workers implements ClientService {
           this.#borrowedClientSlots[index] = (this.#borrowedClientSlots[index] ?? 0) + 1;
           return true;
         }),
+      requestShares: (keys) => this.#shares.request(index, keys),
       areAllSlotsLongLived: async () => {
         const isFree = async ({ calls }: WorkerProcess) =>
           !(await calls.call("areAllSlotsLongLived", []));

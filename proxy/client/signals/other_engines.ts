@@ -4,6 +4,7 @@ import type { LoginOrigin } from "../../../core/auth/failed_logins.ts";
 import type { NodeId } from "../../../core/base/state.ts";
 import type { SignalFunction } from "../../../core/sql/analysis/signal_calls.ts";
 import { digestOf } from "../../../core/wire/peer_signals.ts";
+import type { LimitShares } from "../../pool/shared/limit_shares.ts";
 import type { Role } from "../../server/login_identity.ts";
 
 /** A client of a shared pool. `server` is a `serverDigest`. */
@@ -27,6 +28,8 @@ export interface ClientDirectory {
 }
 
 export interface OtherEngines extends ClientDirectory {
+  /** This engine's shares of the connection limits. */
+  readonly shares: LimitShares;
   /** The node on which this pid serves one of their connections. */
   nodeOfPid(pid: number): NodeId | undefined;
   loginEnded(origin: LoginOrigin, succeeded: boolean): void;

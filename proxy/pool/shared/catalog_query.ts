@@ -36,6 +36,18 @@ export async function queryCatalog(
   }
 }
 
+/** Runs a query on the most recently used idle connection. Undefined if there is none. */
+export async function queryIdle(
+  users: readonly UserPools[],
+  node: NodeId,
+  sql: string,
+): Promise<string | BackendRefused | undefined> {
+  const lastUsedAt = (each: UserPools) => each.pool(node).connections.idle.at(-1)?.idleSince ?? 0;
+  const idle = users.filter((each) => each.pool(node).closer.idleSince !== undefined);
+  const [pools] = idle.sort((a, b) => lastUsedAt(b) - lastUsedAt(a));
+  return pools && (await runOn(pools, node, sql));
+}
+
 /** Runs `work` on a connection of these pools, with a client's settings. */
 export async function withBackgroundConnection(
   pools: UserPools,

@@ -9,6 +9,7 @@
  */
 import type { Clock } from "../../../core/base/ports.ts";
 import type { ServerConnection } from "./connections/server_connection.ts";
+import type { LimitShare, LimitShares, ShareSpec } from "./limit_shares.ts";
 import type { PoolCaps } from "./pool_limits.ts";
 import type { ServerPool } from "./server_pool.ts";
 
@@ -28,12 +29,19 @@ export type CapSpec = {
     | "max_user_connections"
     | "max_server_connections";
   readonly scope: string;
+  /** This worker's part of `total`, without loans. */
   readonly limit: number;
+  readonly total: number;
 };
+
+/** A pool's size, and the caps that it shares with other pools. */
+export type LimitSpecs = { readonly size: ShareSpec; readonly caps: readonly CapSpec[] };
 
 class Cap {
   readonly name: CapSpec["name"];
   limit = 0;
+  /** Undefined without workers. */
+  share: LimitShare | undefined;
   poolCount = 0;
   connectionCount = 0;
   /** The pools that have or are opening a connection. */
@@ -51,14 +59,16 @@ class Cap {
     return this.name !== "pool_size" || this.poolCount > 1;
   }
 
-  /** Negative after a reload has lowered the limit. */
+  /** Negative after a reload or a loan has lowered the limit. */
   get room(): number {
-    return this.isActive ? this.limit - this.connectionCount : Number.POSITIVE_INFINITY;
+    if (!this.isActive) return Number.POSITIVE_INFINITY;
+    return this.limit + (this.share?.loan ?? 0) - this.connectionCount;
   }
 }
 
 export class ConnectionCaps {
   readonly #clock: Clock;
+  readonly #shares: LimitShares | undefined;
   readonly #caps = new Map<string, Cap>();
   /** Each pool's caps, and the size with which they count it. */
   readonly #members = new Map<ServerPool, { readonly caps: readonly Cap[]; size: number }>();
@@ -66,8 +76,10 @@ export class ConnectionCaps {
   readonly #blocked = new Set<ServerPool>();
   #timer: ReturnType<typeof setTimeout> | undefined;
 
-  constructor(clock: Clock) {
+  /** `shares` is undefined without workers. */
+  constructor(clock: Clock, shares: LimitShares | undefined) {
     this.#clock = clock;
+    this.#shares = shares;
   }
 
   of(pool: ServerPool): PoolCaps {
@@ -82,23 +94,31 @@ export class ConnectionCaps {
       exceedsListenQuota: () => this.#exceedsListenQuota(pool),
       mustClose: (server) => this.#mustClose(pool, server),
       isServed: () => this.#isServed(pool),
+      onStarved: () => {
+        if (this.#shares?.isLentOut(pool)) this.#shares.request(pool);
+      },
       admit: () => this.#admit(pool),
     };
   }
 
-  /** Replaces the pool's caps. A limit of 0 is no limit. */
-  set(pool: ServerPool, specs: readonly CapSpec[]): void {
+  /** Replaces the pool's caps. A limit of 0 is no limit. Returns the worker's share of the pool's size. */
+  set(pool: ServerPool, specs: LimitSpecs): LimitShare | undefined {
     this.remove(pool);
-    const caps = specs.filter(({ limit }) => limit > 0).map((spec) => this.#join(spec));
+    const size = this.#shares?.join(pool, specs.size, true);
+    const limited = specs.caps.filter(({ limit }) => limit > 0);
+    const caps = limited.map((spec) => this.#join(pool, spec, size));
     if (caps.length > 0) this.#members.set(pool, { caps, size: 0 });
     this.#onResize(pool);
+    return size;
   }
 
-  #join({ name, scope, limit }: CapSpec): Cap {
+  #join(pool: ServerPool, { name, scope, limit, total }: CapSpec, size?: LimitShare): Cap {
     const key = `${name} ${scope}`;
     const cap = this.#caps.get(key) ?? new Cap(name);
     this.#caps.set(key, cap);
     cap.limit = limit;
+    cap.share =
+      name === "pool_size" ? size : this.#shares?.join(pool, { key, total, base: limit }, false);
     cap.poolCount++;
     return cap;
   }
@@ -107,6 +127,7 @@ export class ConnectionCaps {
     this.#count(pool, 0);
     for (const cap of this.#capsOf(pool)) cap.poolCount--;
     this.#members.delete(pool);
+    this.#shares?.leave(pool);
   }
 
   #onResize(pool: ServerPool): void {
@@ -162,6 +183,7 @@ export class ConnectionCaps {
   }
 
   #isServed(pool: ServerPool): boolean {
+    if (this.#shares?.isLentOut(pool)) return true;
     return this.#capsOf(pool).some(({ holders }) =>
       holders.values().some((each) => each.connections.hasOpen),
     );

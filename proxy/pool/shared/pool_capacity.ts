@@ -36,6 +36,23 @@ export class PoolCapacity {
     return this.#deps.limits().size + this.#deps.stalls.leasedCount;
   }
 
+  /** How many more clients the pool's size and reserves could serve. */
+  get room(): number {
+    const { connections, stalls } = this.#deps;
+    const { size, reserve, stallReserve } = this.#deps.limits();
+    const max = size + reserve + (stalls.isActive ? stallReserve : 0);
+    return max - connections.size + connections.idleCount;
+  }
+
+  /**
+   * The connections above the size that are not closed on release. `isGroup`: the pool shares its size
+   * with others, whose cap includes the whole stall reserve.
+   */
+  reserveAllowance(isGroup: boolean): number {
+    const { reserve, stallReserve } = this.#deps.limits();
+    return reserve + (isGroup ? stallReserve : this.#deps.stalls.leasedCount);
+  }
+
   get isBelowTarget(): boolean {
     return this.#deps.connections.size < this.#targetSize || this.#deps.stalls.wantsConnection;
   }
@@ -51,7 +68,7 @@ export class PoolCapacity {
     return waiters.hasUrgent && !connections.isOpening && !this.isOversized;
   }
 
-  /** An urgent waiter, a stall or a reload has left more connections than the pool may have. */
+  /** An urgent waiter, a stall, a reload or a loan has left more connections than the pool may have. */
   get isOversized(): boolean {
     const { connections, stalls } = this.#deps;
     const { size, reserve, stallReserve } = this.#deps.limits();
@@ -110,12 +127,16 @@ export class PoolCapacity {
   /** Whether another shared LISTEN connection would leave at least one for statements. */
   get mayAddListenConnection(): boolean {
     const { listenConnections, caps } = this.#deps;
-    return listenConnections.size + 1 < this.#deps.limits().size && caps.mayAddListenConnection();
+    return (
+      listenConnections.size + 1 < this.#deps.limits().baseSize && caps.mayAddListenConnection()
+    );
   }
 
   /** Whether shared and dedicated LISTEN connections take more than half of a connection limit. */
   get exceedsListenQuota(): boolean {
     const { listenConnections, caps } = this.#deps;
-    return listenConnections.totalCount > this.#deps.limits().size / 2 || caps.exceedsListenQuota();
+    return (
+      listenConnections.totalCount > this.#deps.limits().baseSize / 2 || caps.exceedsListenQuota()
+    );
   }
 }

@@ -4,21 +4,26 @@ import { limitsAllModes, poolSizeOf } from "../../../core/config/pool_limits.ts"
 import { type PoolSettings, resolvePool } from "../../../core/config/pools/resolve.ts";
 import type { Config } from "../../../core/config/schema.ts";
 import { type Limits, limitShareOf, shareOf } from "../../../core/config/workers.ts";
-import type { CapSpec } from "./connection_caps.ts";
+import type { CapSpec, LimitSpecs } from "./connection_caps.ts";
 import type { PoolLimits } from "./pool_limits.ts";
 
-type ConfiguredEngine = { readonly config: Config; readonly limits: Limits };
+type ConfiguredEngine = {
+  readonly config: Config;
+  readonly limits: Limits;
+  readonly server?: { readonly key: string } | undefined;
+};
 
 export class PoolConfig {
   readonly source: Config;
   readonly settings: PoolSettings;
   readonly limits: PoolLimits;
-  /** The pool size for all workers together. */
-  readonly totalSize: number;
   readonly #caps: readonly CapSpec[];
+  readonly #serverKey: string;
+  /** Undefined unless the size applies to all pools of the entry and user together. */
+  readonly #sizeScope: string | undefined;
 
   /** The `previous` settings remain if a reload has removed the entry or changed its user. */
-  constructor({ config, limits: { share } }: ConfiguredEngine, previous: PoolSettings) {
+  constructor({ config, limits: { share }, server }: ConfiguredEngine, previous: PoolSettings) {
     const { name, user, clientUser } = previous;
     const resolved = resolvePool(config, { database: name, user: clientUser });
     const settings = resolved?.user === user ? resolved : previous;
@@ -28,9 +33,12 @@ export class PoolConfig {
     const stallReserve = limitShareOf(Math.min(config.stall_reserve_size, total), share);
     this.source = config;
     this.settings = settings;
-    this.totalSize = total;
+    this.#serverKey = server?.key ?? "";
     this.limits = {
       size,
+      baseSize: size,
+      totalSize: total,
+      stalledLoan: 0,
       min: shareOf(settings.minSize, share),
       reserve,
       stallReserve,
@@ -45,6 +53,7 @@ export class PoolConfig {
       name,
       scope,
       limit: limitShareOf(limit, share),
+      total: limit,
     });
     // Narrowest first, since a connection evicted for one cap also makes room under the wider ones.
     const entryCaps: readonly CapSpec[] = [
@@ -53,6 +62,7 @@ export class PoolConfig {
         name: "pool_size",
         scope: `${name}\0${user}`,
         limit: settings.isListed ? size + reserve + stallReserve : 0,
+        total,
       },
       cap("max_db_connections", name, settings.maxDbConnections),
       cap("max_user_connections", user, settings.maxUserConnections),
@@ -60,10 +70,17 @@ export class PoolConfig {
     const serverCap = cap("max_server_connections", "", config.max_server_connections);
     // Outdated values must not override those of other pools.
     this.#caps = settings === resolved ? [...entryCaps, serverCap] : [serverCap];
+    this.#sizeScope = settings === resolved && settings.isListed ? `${name}\0${user}` : undefined;
   }
 
-  capsOn(node: NodeId): readonly CapSpec[] {
-    return this.#caps.map((cap) => ({ ...cap, scope: `${node} ${cap.scope}` }));
+  /** `poolKey` identifies the pool in all workers. */
+  specsOn(node: NodeId, poolKey: string): LimitSpecs {
+    const server = `${this.#serverKey} ${node}`;
+    const { baseSize: base, totalSize: total } = this.limits;
+    return {
+      size: { key: `pool_size ${server} ${this.#sizeScope ?? poolKey}`, total, base },
+      caps: this.#caps.map((cap) => ({ ...cap, scope: `${server} ${cap.scope}` })),
+    };
   }
 }
 

@@ -3,7 +3,14 @@ import type { ServerConnection } from "./connections/server_connection.ts";
 
 /** Numbers of connections, and times in milliseconds; 0 is no limit. */
 export type PoolLimits = {
+  /** With workers, this one's share, including loans. It can be 0. */
   readonly size: number;
+  /** `size` without loans. */
+  readonly baseSize: number;
+  /** The size for all workers together. */
+  readonly totalSize: number;
+  /** The lent connections that stalled statements hold in other workers. */
+  readonly stalledLoan: number;
   readonly min: number;
   readonly reserve: number;
   readonly reserveAfterMs: number;
@@ -38,8 +45,10 @@ export interface PoolCaps {
   exceedsListenQuota(): boolean;
   /** Whether a released connection must be closed in favor of another pool. */
   mustClose(server: ServerConnection): boolean;
-  /** Whether a pool under one of its caps has an open connection. */
+  /** Whether a pool under one of its caps has an open connection, or other workers have its capacity. */
   isServed(): boolean;
+  /** A client waits while the pool has no connection. */
+  onStarved(): void;
   /** The pool closed a connection, so others may have room. */
   admit(): void;
 }
@@ -55,5 +64,6 @@ export const noCaps: PoolCaps = {
   exceedsListenQuota: () => false,
   mustClose: () => false,
   isServed: () => false,
+  onStarved() {},
   admit() {},
 };

@@ -44,7 +44,7 @@ export class ServerPool {
   readonly closer: ConnectionCloser;
   readonly waiters: Waiters;
   readonly waitFailures: WaitFailures;
-  readonly stalls: Pick<StallReserve, "isActive">;
+  readonly stalls: Pick<StallReserve, "isActive" | "stalledCount">;
   readonly #stallReserve: StallReserve;
   readonly #claims: Claims;
   readonly #unsuited: UnsuitedWaiters;
@@ -175,6 +175,7 @@ export class ServerPool {
     if (this.#stallReserve.isActive) this.#stallReserve.onWait(borrower);
     else if (this.connections.idleCount > 0) this.#serveLater();
     this.growth.openForNewWaiter();
+    if (this.connections.size === 0) this.#caps.onStarved();
     this.waitFailures.limitQueue(borrower);
   }
 

@@ -9,8 +9,9 @@ import { PoolStates } from "../../isolation/pool_state.ts";
 import type { Backend } from "../../server/backend.ts";
 import { cancelOn } from "../../server/cancel_keys.ts";
 import { backendViewOf } from "../../server/process_view.ts";
-import { queryCatalog, withBackgroundConnection } from "./catalog_query.ts";
+import { queryCatalog, queryIdle, withBackgroundConnection } from "./catalog_query.ts";
 import { ConnectionCaps } from "./connection_caps.ts";
+import { ServerHeadroom } from "./connections/server_headroom.ts";
 import { LoginCapacity } from "./login/login_capacity.ts";
 import type { SharedStartup } from "./login/startup_settings.ts";
 import type { ServerPool } from "./server_pool.ts";
@@ -31,6 +32,7 @@ export class SharedPools {
   readonly #lastUsedAt = new WeakMap<UserPools, number>();
   readonly #states: PoolStates;
   readonly #caps: ConnectionCaps;
+  readonly #headroom: ServerHeadroom;
   readonly #loginCapacity = new LoginCapacity();
   /** In-flight cancel requests. */
   readonly #cancels = new Set<Promise<unknown>>();
@@ -38,7 +40,19 @@ export class SharedPools {
   constructor(engine: PoolingEngine, log: Log) {
     this.#engine = engine;
     this.#log = log;
-    this.#caps = new ConnectionCaps(() => engine.steadyClock());
+    this.#caps = new ConnectionCaps(() => engine.steadyClock(), engine.process.others?.shares);
+    const servingOn = (node: NodeId) =>
+      this.#poolsOn(node).filter(({ pools }) => this.#isServing(node, pools.name));
+    this.#headroom = new ServerHeadroom({
+      clock: () => engine.steadyClock(),
+      poolsOn: servingOn,
+      query: (node, sql) =>
+        queryIdle(
+          servingOn(node).map(({ pools }) => pools),
+          node,
+          sql,
+        ),
+    });
     this.#states = new PoolStates({
       log,
       catalogOf: (database) => engine.relcache.catalogOf(database),
@@ -72,7 +86,7 @@ export class SharedPools {
           states: this.#states,
           loginCapacity: this.#loginCapacity,
           isServing: (node) => this.#isServing(node, client.pool.name),
-          poolsOn: (node) => [...this.all()].filter((each) => each.node === node),
+          poolsOn: (node) => this.#poolsOn(node),
           withBackgroundConnection,
           cancel: (backend) => this.#cancel(backend),
         },
@@ -99,6 +113,10 @@ export class SharedPools {
 
   #poolsOf(database: string): readonly UserPools[] {
     return [...this.#all.values()].filter((pools) => pools.database === database);
+  }
+
+  #poolsOn(node: NodeId): readonly PoolEntry[] {
+    return [...this.all()].filter((each) => each.node === node);
   }
 
   *all(): Generator<PoolEntry> {
@@ -150,7 +168,12 @@ export class SharedPools {
   }
 
   checkTimeouts(): void {
-    for (const { pools } of this.#all.values()) for (const pool of pools) pool?.checkTimeouts();
+    const shares = this.#engine.process.others?.shares;
+    for (const { pools } of this.#all.values())
+      for (const pool of pools) {
+        pool?.checkTimeouts();
+        if (pool !== undefined && pool.waiters.count > 0) shares?.request(pool);
+      }
   }
 
   tick(): void {
@@ -176,6 +199,7 @@ export class SharedPools {
     }
     this.#states.tick(databases);
     this.#caps.tick();
+    if (!this.#engine.process.isClosing) for (const { id } of state.nodes) this.#headroom.tick(id);
   }
 
   /** PAUSE closes all connections, but logins need the pool's cache. Failed logins leave no pool. */

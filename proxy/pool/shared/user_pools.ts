@@ -36,6 +36,7 @@ import type { ConnectionCaps } from "./connection_caps.ts";
 import { byNode, ConnectionOpener, type OpeningEngine } from "./connections/connection_opener.ts";
 import { type OwnedPool, openOrEvict } from "./connections/idle_eviction.ts";
 import type { ServerConnection } from "./connections/server_connection.ts";
+import type { LimitShare, LimitShares } from "./limit_shares.ts";
 import { CheckBatcher } from "./login/check_batcher.ts";
 import { openOrReplace } from "./login/full_server.ts";
 import { LoginCache } from "./login/login_cache.ts";
@@ -54,8 +55,12 @@ export interface PoolingEngine extends OpeningEngine {
   readonly gate: Gate;
   /** This engine's share of the configured limits. */
   readonly limits: Limits;
-  /** `isClosing`: new clients are rejected. */
-  readonly process: { readonly isClosing: boolean };
+  readonly process: {
+    /** New clients are rejected. */
+    readonly isClosing: boolean;
+    /** Undefined without workers. */
+    readonly others?: { readonly shares: LimitShares } | undefined;
+  };
   readonly meters: Meters;
   readonly clock: Clock;
   readonly timeOfDay: Clock;
@@ -74,7 +79,7 @@ type UserPoolsDeps = {
   isServing(node: NodeId): boolean;
   cancel(backend: Backend): void;
   /** The pools of all users and databases for this node. */
-  poolsOn(node: NodeId): readonly OwnedPool[];
+  poolsOn(node: NodeId): readonly (OwnedPool & { readonly pools: UserPools })[];
   withBackgroundConnection(
     pools: UserPools,
     ...args: Parameters<PoolStateDeps["withConnection"]>
@@ -134,6 +139,9 @@ export class UserPools {
   readonly #opener: ConnectionOpener;
   readonly #deps: UserPoolsDeps;
   readonly #pools: (ServerPool | undefined)[] = [];
+  /** By node id: this worker's share of the pool's size. */
+  readonly #sizeShares: (LimitShare | undefined)[] = [];
+  readonly #key: string;
   #config: PoolConfig;
   readonly #isTemplate: boolean;
   #access: Access | undefined;
@@ -146,9 +154,9 @@ export class UserPools {
   /** The role metadata that the login cache depends on. */
   #loginInfo: LoginInfo | undefined;
   /** Clients authenticating directly with a server. They may never send a password. */
-  readonly #directLogins = new LoginLimiter(() => this.#limits.size);
+  readonly #directLogins = new LoginLimiter(() => this.#limits.baseSize);
   /** Authenticated clients running a login trigger. */
-  readonly #triggerLogins = new LoginLimiter(() => this.#limits.size);
+  readonly #triggerLogins = new LoginLimiter(() => this.#limits.baseSize);
   readonly #loginCache = new LoginCache<LoginResult>();
   /** By node id. */
   readonly #accessChecks: CheckBatcher<Verdict>[] = [];
@@ -170,6 +178,7 @@ export class UserPools {
     const { user, pool, startup, deps } = options;
     this.#opener = new ConnectionOpener(deps, { user, pool, startup: startup.packet }, this);
     this.#deps = options.deps;
+    this.#key = startup.key;
     this.#config = new PoolConfig(deps.engine, pool);
     this.#isTemplate = this.database === "template1";
     this.state = deps.states.create(this.database, {
@@ -194,16 +203,21 @@ export class UserPools {
 
   /** Cached per configuration, since every transaction reads it. The tick applies a reload to idle pools. */
   get #currentConfig(): PoolConfig {
-    const { engine, caps } = this.#deps;
+    const { engine } = this.#deps;
     if (this.#config.source === engine.config) return this.#config;
     this.#config = new PoolConfig(engine, this.#config.settings);
     for (const [node, pool] of this.#pools.entries())
-      if (pool !== undefined) caps.set(pool, this.#config.capsOn(node as NodeId));
+      if (pool !== undefined) this.#setLimits(node as NodeId, pool);
     return this.#config;
   }
 
+  #setLimits(node: NodeId, pool: ServerPool): void {
+    const specs = this.#currentConfig.specsOn(node, this.#key);
+    this.#sizeShares[node] = this.#deps.caps.set(pool, specs);
+  }
+
   get totalSize(): number {
-    return this.#currentConfig.totalSize;
+    return this.#currentConfig.limits.totalSize;
   }
 
   get #limits(): PoolLimits {
@@ -223,7 +237,10 @@ export class UserPools {
           meters.waits.add(ms / 1000);
           countWait(ms, failure);
         },
-        limits: () => this.#limits,
+        limits: () => {
+          const limits = this.#limits;
+          return this.#sizeShares[node]?.apply(limits) ?? limits;
+        },
         clock: () => deps.engine.steadyClock(),
         capsOf: (pool) => deps.caps.of(pool),
         isServing: () => deps.isServing(node),
@@ -242,7 +259,7 @@ export class UserPools {
         },
       });
       this.#pools[node] = pool;
-      deps.caps.set(pool, this.#currentConfig.capsOn(node));
+      this.#setLimits(node, pool);
     }
     return pool;
   }
@@ -276,10 +293,21 @@ export class UserPools {
     return server;
   }
 
-  #openOrEvict(node: NodeId, open: () => Promise<ServerConnection>): Promise<ServerConnection> {
-    return openOrEvict(open, { pool: this.pool(node), pools: this }, () =>
-      this.#deps.poolsOn(node),
-    );
+  #openOrEvict(
+    node: NodeId,
+    open: () => Promise<ServerConnection>,
+    isAuthenticated = () => true,
+  ): Promise<ServerConnection> {
+    const options = { hasPriority: true, isBackground: true };
+    return openOrEvict(open, {
+      own: { pool: this.pool(node), pools: this },
+      all: () => this.#deps.poolsOn(node),
+      acquire: ({ pools }) =>
+        pools
+          .lease(node, noSettings, AbortSignal.timeout(ACQUIRE_TIMEOUT_MS), options)
+          .catch(() => undefined),
+      isAuthenticated,
+    });
   }
 
   #watch(node: NodeId, server: ServerConnection): void {
@@ -530,7 +558,8 @@ export class UserPools {
   async #runTrigger(attempt: Attempt, { secret }: Access): Promise<LoginResult> {
     const { settings, node, signal } = attempt;
     while (this.#triggerLogins.isFull) await this.#triggerLogins.untilOneEnds(signal);
-    const open = () => this.#openDedicated(attempt, () => this.#opener.withSecret(node, secret));
+    const connect = () => this.#openOrEvict(node, () => this.#opener.withSecret(node, secret));
+    const open = () => this.#openDedicated(attempt, connect);
     return await this.#withDedicated(this.#triggerLogins, node, open, (server) =>
       this.#resultWithTrigger(settings, server),
     );
@@ -607,8 +636,13 @@ export class UserPools {
   async #loginDirectly(attempt: Attempt): Promise<LoginResult> {
     const { authenticator, settings, node, signal } = attempt;
     const secretFor = authenticator.secretFor.bind(authenticator);
-    const open = () =>
-      this.#openDedicated(attempt, () => this.#opener.open(node, secretFor, signal));
+    const connect = () =>
+      this.#openOrEvict(
+        node,
+        () => this.#opener.open(node, secretFor, signal),
+        () => authenticator.isVerified,
+      );
+    const open = () => this.#openDedicated(attempt, connect);
     return await this.#withDedicated(this.#directLogins, node, open, async (server) => {
       const { demand } = server.backend;
       authenticator.finish([demand]);
@@ -633,17 +667,19 @@ export class UserPools {
     open: () => Promise<ServerConnection>,
   ): Promise<ServerConnection> {
     const pool = this.pool(node);
+    const canShare = () => !needsServerLogin && this.#mayShare(node);
     const lease = (timeout: AbortSignal) => {
       // Waiting helps only if this pool or its other logins have connections.
       const hasOthers =
         pool.connections.size > 0 || this.#directLogins.count + this.#triggerLogins.count > 1;
-      if (!hasOthers || (!needsServerLogin && this.#mayShare(node))) return undefined;
+      if (!hasOthers || canShare()) return undefined;
       return this.lease(node, noSettings, AbortSignal.any([signal, timeout]));
     };
-    return await openOrReplace(() => this.#openOrEvict(node, open), {
+    return await openOrReplace(open, {
       pool,
       startedAt,
       lease,
+      shouldRetry: () => !signal.aborted && !canShare(),
     }).catch((error: unknown) => {
       throw authenticator.clientErrorFor(error);
     });

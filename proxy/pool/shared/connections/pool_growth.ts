@@ -91,6 +91,11 @@ export class PoolGrowth {
       before = connections.size;
   }
 
+  /** Whether min_pool_size would reopen a closed connection. */
+  get wouldRefill(): boolean {
+    return this.#deps.connections.size <= this.#deps.limits().min && this.#deps.server.keepsMin();
+  }
+
   /** Opens connections up to min_pool_size. */
   fillTo(min: number): void {
     const { server, connections, failures, capacity } = this.#deps;

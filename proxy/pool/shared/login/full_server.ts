@@ -1,7 +1,9 @@
 /**
  * Opens a dedicated connection for a login. The pool may have used up the server's connection
  * limit, so on too_many_connections the login replaces a pooled connection, if that makes room.
+ * Without one, it retries while other processes release their idle connections.
  */
+import { setTimeout as sleep } from "node:timers/promises";
 import { clampDelay } from "../../../../core/base/timer.ts";
 import { terminateAndAwaitExit } from "../../../server/await_exit.ts";
 import { queryRow } from "../../../server/backend_query.ts";
@@ -13,6 +15,9 @@ import type { ServerPool } from "../server_pool.ts";
 const REPLACE_TIMEOUT_MS = 5000;
 /** For a login that spent that time waiting for other logins. */
 const MIN_REPLACE_TIMEOUT_MS = 200;
+/** Doubles with each retry, up to the maximum. */
+const RETRY_MS = 100;
+const RETRY_MAX_MS = 1000;
 
 type ReplaceOptions = {
   readonly pool: ServerPool;
@@ -20,6 +25,7 @@ type ReplaceOptions = {
   readonly startedAt: number;
   /** Acquires a pooled connection. Undefined if the login must not wait. */
   readonly lease: (timeout: AbortSignal) => Promise<ServerConnection> | undefined;
+  shouldRetry(): boolean;
 };
 
 /**
@@ -27,11 +33,11 @@ type ReplaceOptions = {
  */
 export async function openOrReplace(
   open: () => Promise<ServerConnection>,
-  { pool, startedAt, lease }: ReplaceOptions,
+  { pool, startedAt, lease, shouldRetry }: ReplaceOptions,
 ): Promise<ServerConnection> {
   let timeout: AbortSignal | undefined;
   let replaced: ServerConnection | undefined;
-  for (;;) {
+  for (let retryMs = RETRY_MS; ; retryMs = Math.min(2 * retryMs, RETRY_MAX_MS)) {
     try {
       const server = await open();
       if (replaced !== undefined) pool.growth.replace(replaced, server);
@@ -42,7 +48,12 @@ export async function openOrReplace(
       const remainingMs = Math.ceil(startedAt + REPLACE_TIMEOUT_MS - performance.now());
       timeout ??= AbortSignal.timeout(clampDelay(Math.max(remainingMs, MIN_REPLACE_TIMEOUT_MS)));
       replaced = await lease(timeout)?.catch(() => undefined);
-      if (replaced === undefined) throw error;
+      if (replaced === undefined) {
+        const leftMs = startedAt + REPLACE_TIMEOUT_MS - performance.now();
+        if (leftMs <= 0 || !shouldRetry()) throw error;
+        await sleep(Math.min(retryMs, leftMs));
+        continue;
+      }
       if (!(await canMakeRoom(replaced, pool))) {
         pool.release(replaced);
         throw error;

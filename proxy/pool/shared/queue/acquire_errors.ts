@@ -17,11 +17,11 @@ export class QueryWaitTimeout extends AcquireTimeout {
   }
 }
 
-export const acquireTimeout = ({ size, waitMs }: PoolLimits, cap: string | undefined) =>
+export const acquireTimeout = ({ totalSize, waitMs }: PoolLimits, cap: string | undefined) =>
   new QueryWaitTimeout({
     detail: cap
       ? `All connections that ${cap} allows were in use for ${waitMs / 1000} s.`
-      : `All ${size} connections of this user, database and server were in use for ${waitMs / 1000} s.`,
+      : `All ${totalSize} connections of this user, database and server were in use for ${waitMs / 1000} s.`,
     hint: `Raise ${cap ?? "default_pool_size or the pool_size in pools_file"}, or check SHOW pool_clients for pinned sessions.`,
   });
 

@@ -50,6 +50,10 @@ export class StallReserve {
     return this.#tracker.stalledCount > 0;
   }
 
+  get stalledCount(): number {
+    return this.#tracker.stalledCount;
+  }
+
   /** These do not count toward the pool's normal size, even after the stall. */
   get leasedCount(): number {
     return this.#leased.size;
@@ -194,7 +198,10 @@ export class StallReserve {
     const wasActive = this.isActive;
     // A borrower can replace its connection without releasing it.
     for (const server of this.#leased.keys()) if (!connections.has(server)) this.onDropped(server);
-    if (limits.stallReserve > 0 && (wasActive || waiters.queue.size > connections.openingCount))
+    // The clients of a worker that has lent its connections to this one may be waiting too.
+    const isAwaited =
+      waiters.queue.size > connections.openingCount || limits.size > limits.baseSize;
+    if (limits.stallReserve > 0 && (wasActive || isAwaited))
       this.#tracker.sample(connections.holders, limits, now);
     else this.#tracker.reset();
     if (this.isActive && !wasActive) for (const each of waiters.queue.all()) this.#deferBegin(each);

@@ -3,6 +3,7 @@
  * Connections are sampled only while clients wait, so a pool without stalls pays nothing per statement.
  */
 import { GenerationalCache } from "../../../util/generational_cache.ts";
+import type { PoolLimits } from "../pool_limits.ts";
 import { type Backoff, nextBackoff } from "./backoff.ts";
 
 /** A statement is stalled after this time without a response. */
@@ -15,6 +16,7 @@ const OUTCOMES_MAX = 4096;
 
 type Connection = { readonly acquireId: number };
 type Holders = ReadonlyMap<Connection, { readonly queryId?: string | undefined } | undefined>;
+type StallLimits = Pick<PoolLimits, "size" | "stallReserve" | "stalledLoan">;
 /** The statement that a connection runs, and when it was first seen there. */
 export type Sample = {
   readonly acquireId: number;
@@ -44,7 +46,7 @@ export class StallTracker {
   readonly #outcomes = new GenerationalCache<Outcome>({ countMax: OUTCOMES_MAX });
 
   /** Call several times a second during a stall, or while clients wait. */
-  sample(holders: Holders, limits: { size: number; stallReserve: number }, now: number): void {
+  sample(holders: Holders, limits: StallLimits, now: number): void {
     this.#samples = this.#samplesOf(holders, now);
     this.#stalledIds.clear();
     for (const { queryId, since } of this.#samples.values())
@@ -53,7 +55,8 @@ export class StallTracker {
     this.#sampleGrants(holders, now);
 
     // Each execution of a slow statement need not prove again that it stalls.
-    const count = [...this.#samples.values()].filter((each) => this.isSlow(each.queryId)).length;
+    const slow = [...this.#samples.values()].filter((each) => this.isSlow(each.queryId));
+    const count = slow.length + limits.stalledLoan;
     this.stalledCount = count >= limits.size / (this.stalledCount > 0 ? 4 : 2) ? count : 0;
     this.reserveSize = Math.min(this.stalledCount, limits.stallReserve);
     if (this.stalledCount === 0) this.#forgetOutcomes();

@@ -3,6 +3,7 @@ import { expect, test } from "bun:test";
 import { encodeFrontend } from "../../../../core/wire/frontend.ts";
 import type { OtherEngines } from "../../../../proxy/client/signals/other_engines.ts";
 import { waitingClients } from "../../../../proxy/engine/waiting_clients.ts";
+import { LimitShares } from "../../../../proxy/pool/shared/limit_shares.ts";
 import { engineFixture } from "../../engine_fixture.ts";
 import type { Settings } from "../../routing/rules.ts";
 import { ServerConn } from "../../server_conn.ts";
@@ -31,6 +32,7 @@ function full(hasPlace: boolean | Promise<boolean>, settings: Settings = allRese
     return await hasPlace;
   };
   const others: OtherEngines = {
+    shares: new LimitShares({ clock: () => 0, request() {} }),
     async findSlot() {
       const isFound = await find();
       const index = engine.slots.all.length;

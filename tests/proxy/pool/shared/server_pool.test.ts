@@ -16,6 +16,9 @@ import { LeaseFixture, primary } from "./lease/lease_fixture.ts";
 
 const limits: PoolLimits = {
   size: 2,
+  baseSize: 2,
+  totalSize: 2,
+  stalledLoan: 0,
   min: 0,
   reserve: 0,
   reserveAfterMs: 5000,
@@ -38,7 +41,7 @@ class Fixture {
   constructor(own: Partial<PoolLimits> = {}) {
     this.pool = new ServerPool({
       check: async () => true,
-      limits: () => ({ ...limits, ...own }),
+      limits: () => ({ ...limits, baseSize: own.size ?? limits.size, ...own }),
       clock: () => this.now,
       isServing: () => this.isServing,
       keepsMin: () => this.keepsMin,

@@ -14,6 +14,7 @@ const SIZE = 8;
 function simulate(durationOf: (sql: string) => number, own = {}) {
   const limits = {
     ...{ size: SIZE, min: 0, reserve: 0, reserveAfterMs: 5000, stallReserve: 4 },
+    ...{ baseSize: SIZE, totalSize: SIZE, stalledLoan: 0 },
     ...{ waitMs: 0, maxWaiting: 0, idleMs: 0, lifeMs: 0, checkMs: 0, ...own },
   };
   let [now, acquires, peak, opens] = [0, 0, 0, 0];
