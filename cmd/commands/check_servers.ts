@@ -18,8 +18,10 @@ import type { DatabaseEntry } from "../../core/config/pools/pools_file.ts";
 import { serverOf } from "../../core/config/pools/resolve.ts";
 import { type BackendConfig, type Config, isUsed } from "../../core/config/schema.ts";
 import type { Advice } from "../../core/failover/diagnosis/diagnosis.ts";
+import { FOREIGN_SERVER_HINT } from "../../core/failover/servers/foreign_server.ts";
 import { hintFor } from "../../proxy/auth/auth_query.ts";
 import { applyRoleSearchPath } from "../../proxy/auth/search_path.ts";
+import { surveyServers } from "../../proxy/failover/servers/survey.ts";
 import { nodeAddress, standaloneAddress } from "../../proxy/server/address.ts";
 import type { BackendAddress, BackendAuthMethod, BackendDeps } from "../../proxy/server/backend.ts";
 import { queryRows } from "../../proxy/server/backend_query.ts";
@@ -52,8 +54,26 @@ export async function checkServers(
   const { config, error } = await tryDiscoverServers(loaded, files);
   if (error !== undefined) return [error];
   const deps = createProbeDeps(config, files);
-  const [logins, failover] = await Promise.all([checkLogins(deps, files), checkFailover(deps)]);
-  return [...logins, ...failover.map(messageOf)];
+  const [logins, foreign, failover] = await Promise.all([
+    checkLogins(deps, files),
+    checkForeignServers(deps),
+    checkFailover(deps),
+  ]);
+  return [...logins, ...foreign, ...failover.map(messageOf)];
+}
+
+/** An ERROR for each server that does not replicate the primary. Unreachable servers are left out. */
+export async function checkForeignServers(deps: ProbeDeps): Promise<readonly Finding[]> {
+  const { backends, backend_clustering_mode: mode, sr_check_user: user } = deps.config();
+  if (mode !== "streaming_replication" || user === "" || backends.filter(isUsed).length < 2)
+    return [];
+  const { foreign } = await surveyServers(deps, new AbortController().signal);
+  return [...foreign].map(([node, why]) => ({
+    severity: "ERROR",
+    impact: "data",
+    message: `${backendName(deps.addressOf(node))} does not replicate the primary: ${why}`,
+    hint: FOREIGN_SERVER_HINT,
+  }));
 }
 
 /** Never an ERROR, because pgpool can serve clients without a working failover. */

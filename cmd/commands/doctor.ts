@@ -1,4 +1,5 @@
 /** `pgpool doctor` inspects the files, the servers and the running pgpool, and says what to fix. */
+
 import { accessSync, constants, rmSync, statSync } from "node:fs";
 import { dirname } from "node:path";
 import { type NodeId, replicates } from "../../core/base/state.ts";
@@ -24,6 +25,7 @@ import { checkFiles, type Finding, type ServerFiles } from "./check.ts";
 import { checkFailover } from "./check_failover.ts";
 import {
   backendName,
+  checkForeignServers,
   checkLogins,
   createProbeDeps,
   isServerFull,
@@ -132,12 +134,18 @@ async function runChecks(
     isReplicated ? config : withoutDetachedNodes(config, instance),
     files,
   );
-  const [logins, { advice: servers, lockWaiters }, failover] = await Promise.all([
+  const [logins, foreign, { advice: servers, lockWaiters }, failover] = await Promise.all([
     checkLogins(deps, files),
+    checkForeignServers(deps),
     serverAdvice(deps),
     checkFailover(deps),
   ]);
-  advice.push(...logins.flatMap(adviceOf), ...servers, ...failover, ...missingScripts(config));
+  advice.push(
+    ...[...logins, ...foreign].flatMap(adviceOf),
+    ...servers,
+    ...failover,
+    ...missingScripts(config),
+  );
   advice.push(...openFileWarnings(config).flatMap((each) => adviceOf({ ...each, impact: "load" })));
   if (instance.kind === "running") {
     const client: Options = options.compare ? {} : options;

@@ -279,9 +279,9 @@ const green = "\x1b[32m";
 const yellow = "\x1b[33m";
 const red = "\x1b[31m";
 
-/** Green: up, with the expected role. Red: down. Yellow: the rest. */
-function colorOf({ status, pgStatus, role, pgRole }: ProbedNode): string {
-  if (status === "down") return red;
+/** Green: up, with the expected role. Red: down or foreign. Yellow: the rest. */
+function colorOf({ status, pgStatus, role, pgRole, replicationState }: ProbedNode): string {
+  if (status === "down" || replicationState === "foreign") return red;
   const agrees = pgRole === role || pgRole === "unknown";
   return status === "up" && pgStatus !== "down" && agrees ? green : yellow;
 }

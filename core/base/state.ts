@@ -42,6 +42,8 @@ export type ServerIdentity = {
   readonly inRecovery: boolean;
   /** For a primary, if it could be read. */
   readonly lineage?: Lineage | undefined;
+  /** Undefined if it could not be read. */
+  readonly systemIdentifier?: string | undefined;
   /** The IP address that was connected to. */
   readonly address: string;
   /** When the connection attempt began, in milliseconds since the epoch. */
@@ -65,6 +67,8 @@ export type BackendNode = {
   readonly delayByTime: boolean;
   /** The server is still a primary, on an older timeline than the one in use, so it gets no further changes. */
   readonly isSuperseded?: boolean;
+  /** It belongs to another cluster, or its WAL has diverged from the primary's. See `healthyView`. */
+  readonly isForeign?: true | undefined;
   /** Patroni reports that this standby must not serve reads. */
   readonly noLoadBalance?: boolean;
   /** The last health check and all its retries failed. See `healthyView`. */

@@ -306,6 +306,7 @@ export class ClusterEngine implements LoginEngine {
     if (before.primary !== state.primary) this.sharedPools.clearLoginCache();
     for (const { id } of gone) this.slowStandbys.clear(id);
     if (gone.length > 0) this.fence.disconnect();
+    if (lost.some(({ isForeign }) => isForeign)) this.changes?.clear("failover");
     const joined = replicates(state)
       ? state.nodes.filter((node) => isLive(node) && !isLiveIn(before, node.id))
       : [];

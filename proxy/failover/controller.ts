@@ -41,6 +41,7 @@ export type NodeReport = Pick<
   | "serverRole"
   | "identity"
   | "isSuperseded"
+  | "isForeign"
   | "noLoadBalance"
   | "isUnhealthy"
   | "isUnreachable"

@@ -11,6 +11,7 @@ export function standbyProblem(
   { cluster, rules }: RoutingView,
 ): string | undefined {
   if (node.status === "quarantine") return "is in quarantine";
+  if (node.isForeign) return "does not replicate the primary";
   if (!isLive(node)) return node.isUnhealthy ? "fails its health checks" : "is down";
   if (node.noLoadBalance) return "is excluded from load balancing by cluster_source";
   if (node.isSuperseded) return "does not follow the current primary";

@@ -3,6 +3,7 @@
  * clients and for the streaming replication check. A full pool opens none, so host names are also resolved
  * periodically, and a change is verified with a probe connection if pgpool can log in.
  */
+
 import { isIP } from "node:net";
 import { BackendRefused } from "../../core/auth/client.ts";
 import type { HbaRules } from "../../core/auth/hba_index.ts";
@@ -25,7 +26,7 @@ import { openBackend } from "./backend_login.ts";
 import type { EngineControl } from "./engine_control.ts";
 import { LoginBackoff } from "./login_backoff.ts";
 import { isDenied } from "./login_refused.ts";
-import { identifyServer, lineageOf } from "./server_identity.ts";
+import { identifyServer, lineageOf, systemIdentifierOf } from "./server_identity.ts";
 import { openAnonymously } from "./server_trust.ts";
 
 interface EndpointEngine {
@@ -54,6 +55,8 @@ export class Endpoints {
   readonly #logins = new Map<NodeId, BackendLogin>();
   readonly #probing = new Set<NodeId>();
   readonly #backoffs: (LoginBackoff | undefined)[] = [];
+  /** Of the primary that connections have last reached. */
+  #systemIdentifier: string | undefined;
   #ticks = 0;
   #sweepUntil = 0;
 
@@ -61,7 +64,7 @@ export class Endpoints {
     this.#engine = engine;
   }
 
-  /** Like `openBackend`, and refuses a primary that the control plane does not accept. */
+  /** Like `openBackend`, and refuses a foreign server, or a primary that the control plane does not accept. */
   async open(node: NodeId, login: BackendLogin, signal: AbortSignal): Promise<Backend> {
     const backend = await this.#openAndIdentify(node, login, signal);
     if (!mayLackCommits(this.#engine, node)) return backend;
@@ -96,6 +99,10 @@ export class Endpoints {
         `the address of DB node ${node} leads to a former primary on an older timeline`,
       );
     }
+    if (this.#isForeign(node, identity)) {
+      backend.close();
+      throw notAccepted(`the address of DB node ${node} leads to a server of another cluster`);
+    }
     backend.server = this.#observe(node, identity);
     if (backend.login !== undefined) this.#logins.set(node, backend.login);
     return backend;
@@ -128,27 +135,51 @@ export class Endpoints {
     return this.#endpoints[node]?.isSuperseded(identity) === true;
   }
 
-  /** A running primary never changes its timeline, so that is read once per server. */
+  #isForeign(node: NodeId, { systemIdentifier }: ServerIdentity): boolean {
+    if (systemIdentifier === undefined || this.#acceptsWrites(node)) return false;
+    return systemIdentifier !== (this.#systemIdentifier ?? systemIdentifier);
+  }
+
+  /** The primary's name may move to another cluster before the names of its standbys do. */
+  #setSystemIdentifier(systemIdentifier: string | undefined): void {
+    const { mode, nodes } = this.#engine.state;
+    if (systemIdentifier === undefined || systemIdentifier === this.#systemIdentifier) return;
+    if (mode !== "streaming_replication") return;
+    this.#systemIdentifier = systemIdentifier;
+    for (const { id } of nodes) {
+      if (this.#acceptsWrites(id)) continue;
+      if (this.#endpoints[id]?.retireForeign(systemIdentifier, Date.now())) this.#onRetired(id);
+    }
+  }
+
+  /** A running server never changes its system identifier, nor a primary its timeline, so they are read once. */
   async #identify(
     node: NodeId,
     backend: Backend,
     startedAt: number,
   ): Promise<ServerIdentity | undefined> {
     const identity = await identifyServer(backend, startedAt);
-    if (identity === undefined || identity.inRecovery) return identity;
+    if (identity === undefined) return undefined;
     const known = this.#endpoints[node]?.lastIdentityOf(identity.id);
-    if (known?.inRecovery === false) return { ...identity, lineage: known.lineage };
-    return { ...identity, lineage: await lineageOf(backend).catch(() => undefined) };
+    if (known?.inRecovery === identity.inRecovery)
+      return { ...identity, lineage: known.lineage, systemIdentifier: known.systemIdentifier };
+    if (identity.inRecovery)
+      return { ...identity, systemIdentifier: await systemIdentifierOf(backend) };
+    const lineage = await lineageOf(backend).catch(() => undefined);
+    return { ...identity, lineage, systemIdentifier: lineage?.systemIdentifier };
   }
 
   /** Takes the results of the streaming replication check, which reach every worker with the state. */
   clusterChanged(before: ClusterState): void {
-    const { nodes, primary } = this.#engine.state;
+    const { nodes, primary, lineage } = this.#engine.state;
+    const isNew =
+      primary !== before.primary || lineage?.systemIdentifier !== before.lineage?.systemIdentifier;
+    if (primary !== undefined && isNew) this.#setSystemIdentifier(lineage?.systemIdentifier);
     for (const { id, identity, lastStatusChange } of nodes) {
       if (primary !== before.primary || lastStatusChange !== before.nodes[id]?.lastStatusChange)
         this.#backoffs[id] = undefined;
-      if (identity !== undefined && identity.startedAt !== before.nodes[id]?.identity?.startedAt)
-        this.#observe(id, identity);
+      if (identity === undefined || this.#isForeign(id, identity)) continue;
+      if (identity.startedAt !== before.nodes[id]?.identity?.startedAt) this.#observe(id, identity);
     }
   }
 
@@ -163,6 +194,11 @@ export class Endpoints {
     this.#endpoints[node] ??= new Endpoint();
     const seen = this.#endpoints[node].observe(identity, this.#acceptsWrites(node), Date.now());
     if (seen.hasRetired) this.#onRetired(node);
+    const isPrimary =
+      this.#acceptsWrites(node) && !identity.inRecovery && seen.server.retiredAt === undefined;
+    // With built-in promotion, only the control plane accepts another cluster's primary.
+    if (isPrimary && !mayLackCommits(this.#engine, node))
+      this.#setSystemIdentifier(identity.systemIdentifier);
     return seen.server;
   }
 

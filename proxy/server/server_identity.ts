@@ -1,7 +1,11 @@
 /** Finds out which server a new connection has reached. */
 
 import type { Lineage, ServerIdentity } from "../../core/base/state.ts";
-import { primaryTimelineSql, serverIdSql } from "../../core/failover/servers/timeline.ts";
+import {
+  primaryTimelineSql,
+  serverIdSql,
+  systemIdentifierSql,
+} from "../../core/failover/servers/timeline.ts";
 import type { Backend } from "./backend.ts";
 import { queryRow, queryRows } from "./backend_query.ts";
 
@@ -22,12 +26,15 @@ export async function identifyServer(
   return { id, inRecovery: inRecovery === "t", address: peer.host, startedAt };
 }
 
-/** For a primary. Some cloud services do not allow this. */
-const lineageSql = `SELECT ${primaryTimelineSql},
-  system_identifier FROM pg_catalog.pg_control_system()`;
+/** For a primary. */
+const lineageSql = `SELECT ${primaryTimelineSql}, ${systemIdentifierSql}`;
 
 export async function lineageOf(backend: Backend): Promise<Lineage | undefined> {
   const [row] = await queryRows(backend, lineageSql);
   const [timeline, systemIdentifier] = [Number.parseInt(row?.[0] ?? "", 16), row?.[1] ?? ""];
   return timeline > 0 ? { systemIdentifier, timeline } : undefined;
 }
+
+/** Undefined if the server does not allow the query. */
+export const systemIdentifierOf = async (backend: Backend): Promise<string | undefined> =>
+  (await queryRow(backend, `SELECT ${systemIdentifierSql}`))?.[0];

@@ -95,7 +95,11 @@ function rolesAdvice(config: Config, servers: readonly ServerInfo[]): readonly A
       fix: 'Keep the one with the correct data. Stop the others, and run "pgpool rejoin -D DATADIR --application-name NAME URL" on their hosts.',
     });
   }
-  if (new Set(servers.flatMap(({ systemId }) => systemId ?? [])).size > 1) {
+  // With one primary, `checkForeignServers` names the others.
+  if (
+    primaries.length !== 1 &&
+    new Set(servers.flatMap(({ systemId }) => systemId ?? [])).size > 1
+  ) {
     advice.push({
       impact: "data",
       message: "the servers have different system identifiers, so they are not one cluster",

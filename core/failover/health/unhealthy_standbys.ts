@@ -1,4 +1,4 @@
-/** Hides unhealthy standbys and former primaries from sessions, whether or not they can be detached. */
+/** Hides unhealthy standbys, foreign servers and former primaries from sessions, even if they are attached. */
 import {
   type BackendNode,
   type ClusterState,
@@ -12,7 +12,9 @@ export function healthyView(state: ClusterState): ClusterState {
   if (state.mode === "raw" || replicates(state)) return state;
   // Without a primary, writes go to the main node, which must not be a former primary.
   const lacksPrimary = state.mode === "streaming_replication" && state.primary === undefined;
-  const view = lacksPrimary ? hide(state, (node) => node.isSuperseded === true) : state;
+  const view = hide(state, ({ id, isForeign, isSuperseded = false }) =>
+    isForeign ? id !== state.primary : lacksPrimary && isSuperseded,
+  );
   const primary = primaryOrMain(view);
   return hide(view, (node) => node.isUnhealthy === true && node.id !== primary);
 }

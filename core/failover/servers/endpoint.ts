@@ -107,6 +107,17 @@ export class Endpoint {
     return hasRetired;
   }
 
+  /** Retires the servers of other clusters. Returns true if there were any. */
+  retireForeign(systemIdentifier: string, now: number): boolean {
+    const foreign = [...this.#servers.values()].filter(
+      ({ retiredAt, identity }) =>
+        retiredAt === undefined &&
+        (identity.systemIdentifier ?? systemIdentifier) !== systemIdentifier,
+    );
+    for (const server of foreign) server.retiredAt = now;
+    return foreign.length > 0;
+  }
+
   /** Whether a server in use is missing from the DNS answer, or the writes now go to a standby. */
   mayHaveMoved(addresses: readonly string[], isWriteNode: boolean): boolean {
     return [...this.#servers.values()].some(

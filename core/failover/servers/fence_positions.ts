@@ -1,10 +1,17 @@
 /** The positions that a WAL fence compares, and the queries for them. No query needs a privilege. */
 
 import { parseLsn } from "./lsn.ts";
-import { primaryTimelineSql, standbyTimelineSql, type WalPosition } from "./timeline.ts";
+import {
+  primaryTimelineSql,
+  standbyTimelineSql,
+  systemIdentifierSql,
+  type WalPosition,
+} from "./timeline.ts";
+
+type ClusterPosition = WalPosition & { readonly systemIdentifier?: string | undefined };
 
 /** `lsn` is the insert position, because an asynchronous commit is acknowledged before its flush. */
-export type PrimaryPosition = WalPosition & {
+export type PrimaryPosition = ClusterPosition & {
   readonly flushedLsn: bigint;
   /** Every completed transaction has a lower ID. */
   readonly xmax: bigint;
@@ -12,7 +19,7 @@ export type PrimaryPosition = WalPosition & {
   readonly snapshot: string | undefined;
 };
 
-export type ReplayPosition = WalPosition & {
+export type ReplayPosition = ClusterPosition & {
   /** The end of every transaction with a lower ID has been replayed. */
   readonly xmin: bigint;
 };
@@ -25,19 +32,21 @@ export const snapshotSql = "pg_catalog.txid_current_snapshot()";
 export const primaryPositionSql =
   `SELECT pg_catalog.pg_current_wal_insert_lsn(), ${primaryTimelineSql}, ` +
   `pg_catalog.txid_snapshot_xmax(${snapshotSql}), pg_catalog.pg_current_wal_flush_lsn(), ` +
-  `${snapshotSql}::pg_catalog.text ` +
+  `${snapshotSql}::pg_catalog.text, ${systemIdentifierSql} ` +
   "WHERE NOT pg_catalog.pg_is_in_recovery()";
 
 /** Returns no row on a promoted server. */
 export const replayPositionSql =
   `SELECT pg_catalog.pg_last_wal_replay_lsn(), ${standbyTimelineSql}, ` +
-  `pg_catalog.txid_snapshot_xmin(${snapshotSql}) WHERE pg_catalog.pg_is_in_recovery()`;
+  `pg_catalog.txid_snapshot_xmin(${snapshotSql}), ${systemIdentifierSql} ` +
+  "WHERE pg_catalog.pg_is_in_recovery()";
 
 export function parsePrimaryPosition(row: Row = []): PrimaryPosition | undefined {
   const [lsn, timeline, xmax] = parseColumns(row);
   const flushedLsn = parseLsn(row[3] ?? undefined);
   if (lsn === undefined || flushedLsn === undefined || xmax === undefined) return undefined;
-  return { lsn, timeline, flushedLsn, xmax, snapshot: row[4] ?? undefined };
+  const [snapshot, systemIdentifier] = [row[4] ?? undefined, row[5] ?? undefined];
+  return { lsn, timeline, flushedLsn, xmax, snapshot, systemIdentifier };
 }
 
 /** Keeps the earlier position if nothing has committed since. An open transaction's WAL may stay unflushed for long. */
@@ -46,12 +55,15 @@ export function requiredPosition(
   current: PrimaryPosition,
 ): PrimaryPosition {
   if (earlier?.snapshot === undefined || earlier.snapshot !== current.snapshot) return current;
-  return earlier.timeline === current.timeline && earlier.lsn <= current.lsn ? earlier : current;
+  const isSameHistory =
+    earlier.systemIdentifier === current.systemIdentifier && earlier.timeline === current.timeline;
+  return isSameHistory && earlier.lsn <= current.lsn ? earlier : current;
 }
 
 export function parseReplayPosition(row: Row = []): ReplayPosition | undefined {
   const [lsn, timeline, xmin] = parseColumns(row);
-  return lsn === undefined || xmin === undefined ? undefined : { lsn, timeline, xmin };
+  if (lsn === undefined || xmin === undefined) return undefined;
+  return { lsn, timeline, xmin, systemIdentifier: row[3] ?? undefined };
 }
 
 const parseColumns = ([lsn, timeline, xid]: Row) =>
@@ -74,5 +86,6 @@ const replayableLsn = ({ flushedLsn }: PrimaryPosition): bigint =>
  * The transaction IDs then prove that the missing WAL has no commit.
  */
 export const hasAllCommits = (standby: ReplayPosition, primary: PrimaryPosition): boolean =>
-  standby.lsn >= primary.lsn ||
-  (standby.lsn >= replayableLsn(primary) && standby.xmin >= primary.xmax);
+  standby.systemIdentifier === primary.systemIdentifier &&
+  (standby.lsn >= primary.lsn ||
+    (standby.lsn >= replayableLsn(primary) && standby.xmin >= primary.xmax));

@@ -7,6 +7,9 @@ export type WalPosition = { readonly lsn: bigint; readonly timeline: number };
 export const serverIdSql =
   "pg_catalog.encode(pg_catalog.timestamptz_send(pg_catalog.pg_postmaster_start_time()), 'hex')";
 
+/** Some managed services do not allow this. */
+export const systemIdentifierSql = "(pg_catalog.pg_control_system()).system_identifier";
+
 /** In hexadecimal. Fails on a standby. */
 export const primaryTimelineSql =
   "pg_catalog.substr(pg_catalog.pg_walfile_name(pg_catalog.pg_current_wal_lsn()), 1, 8)";

@@ -2,6 +2,7 @@
  * The streaming replication check: probes roles and WAL positions to find the primary and the
  * replication lag. Each probe uses a short-lived connection as `sr_check_user`.
  */
+
 import { BackendRefused } from "../../../core/auth/client.ts";
 import type { Lineage, ServerIdentity } from "../../../core/base/state.ts";
 import {
@@ -38,6 +39,7 @@ import { formatLsn, parseLsn } from "../../../core/failover/servers/lsn.ts";
 import {
   serverIdSql,
   standbyTimelineSql,
+  systemIdentifierSql,
   TimelineCheck,
 } from "../../../core/failover/servers/timeline.ts";
 import type { Backend } from "../../server/backend.ts";
@@ -59,6 +61,7 @@ import { queryReplayState, ReplayMonitor } from "../replication/replay_monitor.t
 import { type Address, backendAt } from "../servers/backend_lookup.ts";
 import { queryStatsReaders } from "../servers/stats_readers.ts";
 import { delaysByCommand } from "./delay_command.ts";
+import { ForeignServers } from "./foreign_servers.ts";
 
 /** One node's results in one round. */
 export type NodeProbe = Omit<RoleReport, "streamsFrom"> & {
@@ -67,10 +70,18 @@ export type NodeProbe = Omit<RoleReport, "streamsFrom"> & {
   readonly identity?: ServerIdentity | undefined;
   /** The WAL position in bytes; undefined when it could not be read. */
   readonly lsn: bigint | undefined;
+  /** For a primary that a standby seemed to be ahead of: its position after all probes. */
+  readonly laterLsn?: bigint | undefined;
   /** For a primary, with failover_method = promote. */
   readonly wal?: WritableServer | undefined;
   /** For a standby: the server that responded, and a lower bound on its timeline. */
-  readonly replay?: { readonly serverId: string; readonly timeline: number } | undefined;
+  readonly replay?:
+    | {
+        readonly serverId: string;
+        readonly timeline: number;
+        readonly systemIdentifier: string | undefined;
+      }
+    | undefined;
   /** For a standby: hot_standby_feedback is known to be off. */
   readonly lacksFeedback?: boolean;
   readonly replayState?: ReplayState | undefined;
@@ -163,9 +174,11 @@ export async function probeNode(
       const lsn = parseLsn(position?.[0]);
       if (inRecovery) {
         const [row] = await optional(replaySql);
+        const [[systemIdentifier] = []] = await optional(`SELECT ${systemIdentifierSql}`);
         const replay = row && {
           serverId: row[0] ?? "",
           timeline: Number.parseInt(row[1] ?? "0", 16),
+          systemIdentifier,
         };
         const [receiver] = config.detach_false_primary ? await optional(receiverSql) : [];
         return {
@@ -175,7 +188,7 @@ export async function probeNode(
           replay,
           replayState: await queryReplayState(backend),
           lacksFeedback: row?.[2] === "off",
-          identity,
+          identity: identity && { ...identity, systemIdentifier },
           standbys: new Map(),
           source: sourceOf(receiver),
           error,
@@ -197,7 +210,7 @@ export async function probeNode(
         node,
         inRecovery,
         lsn,
-        identity: identity && { ...identity, lineage },
+        identity: identity && { ...identity, lineage, systemIdentifier: lineage?.systemIdentifier },
         lineage,
         standbys,
         statsReaders,
@@ -248,15 +261,14 @@ function sourceOf(row: readonly (string | undefined)[] | undefined): Address | u
   return conninfo && serversOf(conninfo)[0];
 }
 
-/** Probes all live nodes concurrently. Errors go to `failed`. */
-async function probeNodes(
+/** Probes the nodes concurrently. Errors go to `failed`. */
+export async function probeNodes(
   deps: ProbeDeps,
-  state: ClusterState,
+  nodes: readonly NodeId[],
   signal: AbortSignal,
   failed: (node: NodeId, error: unknown) => void,
   maxTimeoutMs?: number,
 ): Promise<readonly NodeProbe[]> {
-  const nodes = state.nodes.filter(isLive).map(({ id }) => id);
   const probes = nodes.map(async (node) => {
     try {
       const address = deps.addressOf(node);
@@ -267,7 +279,28 @@ async function probeNodes(
       return undefined;
     }
   });
-  return (await Promise.all(probes)).filter((result) => result !== undefined);
+  const reports = (await Promise.all(probes)).filter((result) => result !== undefined);
+  const isOvertaken = ({ inRecovery, lsn }: NodeProbe) =>
+    !inRecovery &&
+    lsn !== undefined &&
+    reports.some((each) => each.inRecovery && (each.lsn ?? 0n) > lsn);
+  return await Promise.all(
+    reports.map(async (report) =>
+      isOvertaken(report)
+        ? { ...report, laterLsn: await queryPrimaryLsn(deps, report.node, signal) }
+        : report,
+    ),
+  );
+}
+
+/** Undefined after an error, which the next probe reports. */
+async function queryPrimaryLsn(deps: ProbeDeps, node: NodeId, signal: AbortSignal) {
+  const limit = { timeoutMs: SEARCH_TIMEOUT_MS, signal };
+  const query = (backend: Backend) => queryRows(backend, primaryLsnSql);
+  const [row] = await withBackend(deps, node, srCheckLogin(deps.config()), limit, query).catch(
+    () => [],
+  );
+  return parseLsn(row?.[0]);
 }
 
 /** In other modes the WAL positions of the servers are independent, and several may accept writes. */
@@ -322,7 +355,8 @@ export type StreamingCheckPorts = {
 const DISABLED_POLL_MS = 30_000;
 /** Minimum interval between on-demand rounds. */
 const RECHECK_MIN_MS = 250;
-const NO_PRIMARY_INTERVAL_MS = 500;
+/** Interval without a primary, or after an attach. */
+const SHORT_INTERVAL_MS = 500;
 /** Interval while a node is expected to rejoin as a standby. */
 const FAILBACK_INTERVAL_MS = 2000;
 
@@ -347,11 +381,15 @@ export class StreamingCheck {
   readonly #missingCommits = new Map<NodeId, string>();
   readonly #detached: DetachedNodes;
   readonly #replay: ReplayMonitor;
+  readonly #foreign: ForeignServers;
+  /** A node was attached since the last round, and may be foreign. */
+  #hasUncheckedNode = false;
 
   constructor(ports: StreamingCheckPorts) {
     this.#ports = ports;
     const { controller, deps } = ports;
     this.#replay = new ReplayMonitor(controller, deps.log);
+    this.#foreign = new ForeignServers(deps.log);
     this.#detached = new DetachedNodes({
       state: () => controller.state,
       config: deps.config,
@@ -365,6 +403,7 @@ export class StreamingCheck {
     controller.subscribe((state) => {
       const [{ primary }, previous] = [state, before];
       before = state;
+      this.#hasUncheckedNode ||= changeOf(previous, state).joined.length > 0;
       if (primary === previous.primary) return;
       // The end of a quarantine is a local decision, not the leader's choice.
       if (primary !== undefined && primary !== previous.quarantinedPrimary)
@@ -599,7 +638,8 @@ export class StreamingCheck {
     const failed = (node: NodeId, error: unknown) => this.#logFailure(node, error);
     const { deps } = this.#ports;
     const reports: NodeProbe[] = [];
-    for (const probe of await probeNodes(deps, state, this.#stop.signal, failed, maxTimeoutMs)) {
+    const nodes = state.nodes.filter(isLive).map(({ id }) => id);
+    for (const probe of await probeNodes(deps, nodes, this.#stop.signal, failed, maxTimeoutMs)) {
       if (!this.#needsCommitCheck(probe)) this.#missingCommits.delete(probe.node);
       else if (!(await this.#tryCheckCommits(probe.node, probe.wal))) continue;
       reports.push(probe);
@@ -650,10 +690,14 @@ export class StreamingCheck {
     this.#timer = setTimeout(() => void this.#round(isOn), clampDelay(this.#intervalMs));
   }
 
-  /** Always enabled with `cluster_source`, since the primary may change externally. */
+  /** Always enabled with `cluster_source`, since the primary may change externally, and while a server is foreign. */
   get #isOn(): boolean {
     const { sr_check_period: seconds, cluster_source: source } = this.#ports.deps.config();
-    return seconds > 0 || source !== "static";
+    return seconds > 0 || source !== "static" || this.#hasForeignNode;
+  }
+
+  get #hasForeignNode(): boolean {
+    return this.#ports.controller.state.nodes.some((node) => node.isForeign && isLive(node));
   }
 
   /** Reschedules the next round if the interval has changed. */
@@ -675,15 +719,19 @@ export class StreamingCheck {
   #recheckedAt = 0;
 
   /**
-   * Short while auto_failback waits for a node, since only this check sees it resume streaming.
+   * Short while a server is foreign or auto_failback waits for one, since only this check sees them return.
    * With the check disabled, short while a former primary is attached.
    */
   #currentInterval(): number {
     const { sr_check_period: seconds, auto_failback } = this.#ports.deps.config();
-    if (seconds === 0) return this.#superseded.length > 0 ? FAILBACK_INTERVAL_MS : DISABLED_POLL_MS;
+    if (seconds === 0)
+      return this.#superseded.length > 0 || this.#hasForeignNode
+        ? FAILBACK_INTERVAL_MS
+        : DISABLED_POLL_MS;
     const { nodes, lostPrimary } = this.#ports.controller.state;
-    if (lostPrimary !== undefined) return NO_PRIMARY_INTERVAL_MS;
-    const isAwaited = auto_failback && nodes.some(({ status }) => status === "down");
+    if (lostPrimary !== undefined || this.#hasUncheckedNode) return SHORT_INTERVAL_MS;
+    const isAwaited =
+      this.#hasForeignNode || (auto_failback && nodes.some(({ status }) => status === "down"));
     return isAwaited ? Math.min(seconds * 1000, FAILBACK_INTERVAL_MS) : seconds * 1000;
   }
 
@@ -691,6 +739,7 @@ export class StreamingCheck {
     this.#timer = undefined;
     const { controller, mayCheck, onPrimaryChange } = this.#ports;
     if (!enabled) await this.#probeSuperseded();
+    if (mayCheck()) this.#hasUncheckedNode = false;
     if (enabled && hasPrimary(controller.state) && mayCheck()) {
       // Run the command first: it may be slow, which would make the probe results stale.
       const delays = await this.#delaysByCommand(controller.state.primary);
@@ -775,7 +824,10 @@ export class StreamingCheck {
       const { node, inRecovery, lsn, lineage } = result;
       const serverRole = inRecovery ? "standby" : "primary";
       const row = node === primary || commandDelays ? undefined : this.#rowOf(primaryReport, node);
-      const lagBytes = primaryReport && this.#bytesBehind(primaryReport, result);
+      const isForeign = this.#isForeign(result, primaryReport);
+      const lagBytes = isForeign
+        ? Number.POSITIVE_INFINITY
+        : primaryReport && this.#bytesBehind(primaryReport, result);
       const lag = lagOf(row);
       const byTime = commandDelays === undefined ? lag : commandDelays.get(node);
       const lags = node !== primary && isStreamingMode(controller.state);
@@ -784,12 +836,13 @@ export class StreamingCheck {
       const delay = !lags ? 0 : ((delayByTime ? byTime : lagBytes) ?? unknown);
       controller.report(node, {
         serverRole,
+        isForeign: isForeign || undefined,
         ...(result.identity && { identity: result.identity }),
         isSuperseded: primaryReport
           ? supersedes(primaryReport.lineage, lineage) || this.#missingCommits.has(node)
           : lineage !== undefined && this.whyIneligible(node) !== undefined,
-        replicationState: row?.state ?? "",
-        replicationSyncState: row?.syncState ?? "",
+        replicationState: isForeign ? "foreign" : (row?.state ?? ""),
+        replicationSyncState: isForeign ? "" : (row?.syncState ?? ""),
         ...(lsn === undefined ? {} : { walPosition: formatLsn(lsn) }),
         ...(delay === undefined ? {} : { delay, delayByTime }),
       });
@@ -805,6 +858,15 @@ export class StreamingCheck {
     for (const { id, delay } of controller.state.nodes) {
       if (delay === Number.POSITIVE_INFINITY) controller.report(id, { delayByTime });
     }
+  }
+
+  /** Without a primary to compare with, the last result stays. */
+  #isForeign(server: NodeProbe, primary: NodeProbe | undefined): boolean {
+    const { state } = this.#ports.controller;
+    if (!isStreamingMode(state)) return false;
+    if (primary === undefined || this.#missingCommits.has(primary.node))
+      return state.nodes[server.node]?.isForeign === true;
+    return this.#foreign.check(server, primary);
   }
 
   /** Infinite when the positions cannot be compared, unless no later check would correct that. */

@@ -112,9 +112,9 @@ test("a disconnected or lagging standby is reported", () => {
 });
 
 test("unrelated servers are detected", () => {
-  expect(output(healthy, server(), standby({ systemId: "2" }))).toEqual([
+  expect(output(healthy, standby(), standby({ systemId: "2" }))).toContain(
     "data: the servers have different system identifiers, so they are not one cluster",
-  ]);
+  );
 });
 
 test("auto_promote = off is reported if it has no effect", () => {

@@ -32,7 +32,8 @@ function simulate(roundTripMs = 1) {
       const serverId = `server${node}`;
       const query = async (): Promise<Sample | undefined> => {
         const { lsn, flushed, timeline, xid } = server;
-        const row = [`0/${lsn}`, `${timeline}`, `${xid}`, `0/${flushed || lsn}`];
+        const position = [`0/${lsn}`, `${timeline}`, `${xid}`];
+        const row = node === PRIMARY ? [...position, `0/${flushed || lsn}`] : position;
         const sample = { row, serverId, sentAt: now };
         server.queries++;
         await sleep(server.roundTripMs);
