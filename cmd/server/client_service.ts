@@ -10,7 +10,7 @@ import { toErrorResponse } from "../../core/wire/backend.ts";
 import type { ConsoleHandler, PeerCommandHandler } from "../../proxy/client/console.ts";
 import { type ClientService, serviceOf } from "../../proxy/engine/client_service.ts";
 import type { Engine } from "../../proxy/engine/engine.ts";
-import type { ControlPlane } from "../../proxy/failover/control_plane.ts";
+import type { CurrentControlPlane } from "../../proxy/failover/current_control_plane.ts";
 import type { CancelKey } from "../../proxy/server/cancel_keys.ts";
 import type { Transport } from "../../proxy/transport/conn.ts";
 import { workerProgram } from "../cli/self.ts";
@@ -19,7 +19,7 @@ import type { WorkerFiles } from "./worker.ts";
 
 export type ClientServiceDeps = {
   readonly engine: Engine;
-  readonly cluster: ControlPlane;
+  readonly cluster: CurrentControlPlane;
   readonly transport: Transport;
   readonly console: ConsoleHandler;
   readonly peerCommand: PeerCommandHandler;

@@ -22,7 +22,7 @@ import { EventHistory } from "../../core/reports/view/events.ts";
 import { PcpServer, pcpAddresses } from "../../pcp/server.ts";
 import type { NodeProbe, PcpServices } from "../../pcp/services.ts";
 import type { ClientService } from "../../proxy/engine/client_service.ts";
-import type { ControlPlane } from "../../proxy/failover/control_plane.ts";
+import type { CurrentControlPlane } from "../../proxy/failover/current_control_plane.ts";
 import { probeNode } from "../../proxy/failover/health/probes.ts";
 import type { OnlineRecovery } from "../../proxy/failover/recovery.ts";
 import { classifyFailure, type ProbeDeps } from "../../proxy/server/connection.ts";
@@ -71,7 +71,7 @@ export type PcpServiceDeps = {
   readonly runNodeCommand: <T>(execute: () => Promise<T>) => Promise<T>;
   /** Throws in the old process of an upgrade. */
   readonly requireReloadable: () => void;
-  readonly cluster: ControlPlane;
+  readonly cluster: CurrentControlPlane;
   readonly recovery: OnlineRecovery;
   readonly process: ProcessControl & { readonly stopping: boolean };
   /** Undefined without a watchdog. Cluster-wide commands then apply locally. */
@@ -198,7 +198,7 @@ export function createPcpServices(deps: PcpServiceDeps): PcpServices {
     reload: async (scope) => {
       deps.requireReloadable();
       if (scope === "cluster") await tellPeers("reload config", "RELOAD_CONFIG_CLUSTER");
-      const error = control.reload();
+      const error = await control.reload();
       if (error !== undefined) throw new PcpError("reload failed", errorDetails(error));
       await clients.confirmReload();
     },

@@ -30,7 +30,7 @@ export class PgbouncerControl implements PgbouncerCommands {
 
   handleSignals(): void {
     const { control, pidFile } = this.#deps;
-    process.on("SIGHUP", () => control.reload());
+    process.on("SIGHUP", () => void control.reload());
     process.on("SIGTERM", () => control.stop(control.stopping ? "fast" : "smart"));
     onInterrupt(() => (control.stopping ? control.stop("fast") : this.stopAfterRelease()));
     process.on("SIGQUIT", () => control.stop("fast"));

@@ -4,9 +4,10 @@
  */
 
 import { randomBytes } from "node:crypto";
-import { PgpoolError } from "../../core/base/errors.ts";
+import { ConfigError, PgpoolError } from "../../core/base/errors.ts";
 import type { MemberTable } from "../../core/base/members.ts";
 import type { Log, LogSeverity } from "../../core/base/ports.ts";
+import type { NodeId } from "../../core/base/state.ts";
 import { type ClusterState, hasPrimary, isLive, primaryOrMain } from "../../core/base/state.ts";
 import { compatibleVersion } from "../../core/base/version.ts";
 import { withDiscoveredServers } from "../../core/config/build.ts";
@@ -16,8 +17,10 @@ import { directoryOf, resolvePath } from "../../core/config/path.ts";
 import { withConsoleSetting } from "../../core/config/pgbouncer_mode.ts";
 import { reloadConfig } from "../../core/config/reload.ts";
 import type { Config } from "../../core/config/schema.ts";
+import { movesCluster, onlyServerOf, writeNodes } from "../../core/config/server_move.ts";
+import { serverOf } from "../../core/failover/primary/primary_record.ts";
 import { resourceErrorOf } from "../../core/failover/servers/resource_errors.ts";
-import { createLog, type LogSettings, logSettingsOf } from "../../core/log/log.ts";
+import { createLog, type LogSettings, logSettingsOf, silentLog } from "../../core/log/log.ts";
 import { redactPasswords } from "../../core/log/redact.ts";
 import { handleConsoleQuery } from "../../pcp/console.ts";
 import { AuthQuery } from "../../proxy/auth/auth_query.ts";
@@ -26,12 +29,12 @@ import { adminResponse, adminView } from "../../proxy/engine/admin.ts";
 import type { ClientService } from "../../proxy/engine/client_service.ts";
 import { Engine } from "../../proxy/engine/engine.ts";
 import { engineClock } from "../../proxy/engine/engine_clock.ts";
-import { ControlPlane } from "../../proxy/failover/control_plane.ts";
+import { CurrentControlPlane } from "../../proxy/failover/current_control_plane.ts";
 import { fenceLogin } from "../../proxy/failover/health/probes.ts";
 import { OnlineRecovery } from "../../proxy/failover/recovery.ts";
 import type { Members } from "../../proxy/failover/servers/members.ts";
 import { fileRecordStore } from "../../proxy/failover/synchronous/file_record_store.ts";
-import { pgpoolAddress, tlsAtLastReload } from "../../proxy/server/address.ts";
+import { nodeAddress, pgpoolAddress, tlsAtLastReload } from "../../proxy/server/address.ts";
 import type { BackendDeps } from "../../proxy/server/backend.ts";
 import { queryRows } from "../../proxy/server/backend_query.ts";
 import { backendLoginOf, type ProbeDeps, withServer } from "../../proxy/server/connection.ts";
@@ -45,6 +48,7 @@ import type { PreloadedTls } from "./auth/preloaded_tls.ts";
 import type { UrlFile } from "./auth/url_file.ts";
 import { BlockList } from "./block_list.ts";
 import { type ClientServiceDeps, createClientService } from "./client_service.ts";
+import { findNewPrimary, requireMovable } from "./cluster_move.ts";
 import { ControlService } from "./control_service.ts";
 import { HttpService } from "./http_service.ts";
 import { loadParser } from "./load_parser.ts";
@@ -97,6 +101,9 @@ type ServeOptions = {
   readonly predecessor?: Predecessor | undefined;
 };
 
+/** `input` changes with the URL file. */
+type LoadedInput = Loaded & { readonly input: ConfigInput };
+
 /** The exit code of Pgpool-II's processes after a FATAL error. */
 const FATAL_EXIT = 3;
 
@@ -114,8 +121,7 @@ class Server {
   readonly #workDir: string;
   readonly #runtimeState: RuntimeStateFile;
   readonly #sendDeferredSignals = deferSignals();
-  /** `input` changes with the URL file. */
-  #loaded: Loaded & { readonly input: ConfigInput };
+  #loaded: LoadedInput;
   #watchdogStopped: Promise<void> | undefined;
   #controlService: ControlService | undefined;
   #hasFailed = false;
@@ -129,17 +135,23 @@ class Server {
     const pidFile = this.#path(this.#config.pid_file_name);
     const detachStore = this.#statusStore("pgpool_detached") ?? noStatusStore;
     this.#runtimeState = new RuntimeStateFile(pidFile, options, this.#config, detachStore);
-    this.#auth = new AuthContext({
-      config: () => this.#config,
+    this.#auth = this.#createAuth(
+      () => this.#loaded,
+      () => this.#config,
+    );
+  }
+
+  #createAuth(loaded: () => LoadedInput, config: () => Config): AuthContext {
+    const { hbaFile, builtInHba, keyFile, preloadedTls } = this.#options;
+    return new AuthContext({
+      config,
       pathOf: (name) => this.#path(name),
-      hbaFile: options.hbaFile,
+      hbaFile,
       builtInRules: () =>
-        this.#loaded.converted?.rules ?? {
-          hba: options.builtInHba && this.#loaded.input.urlSetup?.hba,
-        },
-      builtInPasswords: () => this.#loaded.input.urlSetup?.poolPasswd,
-      keyFile: options.keyFile,
-      preloadedTls: options.preloadedTls,
+        loaded().converted?.rules ?? { hba: builtInHba && loaded().input.urlSetup?.hba },
+      builtInPasswords: () => loaded().input.urlSetup?.poolPasswd,
+      keyFile,
+      preloadedTls,
       workDir: this.#workDir,
       processSecret: this.#processSecret,
     });
@@ -273,7 +285,10 @@ class Server {
       workDir: this.#workDir,
       log,
     });
-    if (!(await waitForServers(this.#members, () => this.#reread(log), log))) return undefined;
+    const reread = () => {
+      this.#loaded = this.#reread(log);
+    };
+    if (!(await waitForServers(this.#members, reread, log))) return undefined;
     const proxy = await this.#buildProxy(log, { transport, destination }, tls, {
       console: (text, operator) => handleConsoleQuery(text, operator, services),
       peerCommand: (message) => peers.links.respond(message),
@@ -298,10 +313,9 @@ class Server {
       },
       untilEmpty: () => allClients.untilEmpty(),
       terminateClients: () => allClients.terminateAll(),
-      reload: () => {
+      reload: async () => {
         if (this.#config.pgbouncer) destination.rotate(); // logrotate sends SIGHUP
-        this.#reload(log, proxy, () => this.#reread(log, cluster.state));
-        predecessor?.send({ kind: "reload" });
+        await this.#reload(log, proxy, pauses, control);
         upgrades.onReload();
         if (!control.stopping) http.reloadTls(engine.login.tls);
       },
@@ -331,7 +345,7 @@ class Server {
         pidFile: this.#path(this.#config.pid_file_name),
         set: (name, value) => {
           upgrades.requireNewest();
-          this.#reload(log, proxy, () => this.#set(name, value));
+          this.#apply(log, proxy, this.#withSetting(name, value));
           return this.#loaded.messages;
         },
         log,
@@ -419,7 +433,7 @@ class Server {
     const decisions = new FailoverDecisions(watchdog);
     const primaryStore = this.#statusStore("pgpool_primary") ?? this.#timelineStore(log);
     const rejoinStore = this.#statusStore("pgpool_rejoinable");
-    const cluster = new ControlPlane({
+    const cluster = new CurrentControlPlane({
       deps,
       peers: decisions,
       store: decisions.guardStore(this.#statusStore("pgpool_status") ?? noStatusStore),
@@ -436,6 +450,7 @@ class Server {
       drain: (nodes, timeoutMs) => allClients.drain(nodes, timeoutMs),
     });
     await predecessor?.takeControl(config);
+    predecessor?.compareServers(config, primaryStore);
     cluster.loadStatus(this.#options.discardStatus);
     const otherProcesses: Pick<ClientServiceDeps, "cancelElsewhere" | "onDdl" | "onPoolEffects"> = {
       cancelElsewhere: async (key) => (await predecessor?.cancel(key)) === true,
@@ -640,7 +655,7 @@ class Server {
     pcp.close();
   }
 
-  #stopChecks(cluster: ControlPlane): void {
+  #stopChecks(cluster: CurrentControlPlane): void {
     this.#members?.stop();
     cluster.stop();
   }
@@ -708,7 +723,7 @@ class Server {
   }
 
   /** Without `state`, no server is in use yet. */
-  #reread(log: Log, state?: ClusterState): void {
+  #reread(log: Log, state?: ClusterState): LoadedInput {
     log.write("LOG", "reload config files.");
     const isDown = (id: number) => !state?.nodes.some((node) => node.id === id && isLive(node));
     const input = this.#options.urlFile?.reread(log) ?? this.#loaded.input;
@@ -717,24 +732,78 @@ class Server {
     writeMessages(log, reloaded.messages);
     this.#runtimeState.recordUnapplied(reloaded.unapplied);
     if (reloaded.refusal !== undefined) throw reloaded.refusal;
-    this.#loaded = { ...reloaded, input };
+    return { ...reloaded, input };
   }
 
-  #set(name: string, value: string): void {
+  #withSetting(name: string, value: string): LoadedInput {
     const { converted } = this.#loaded;
     if (converted === undefined) throw new Error("SET requires PgBouncer mode");
     const files = fileSource(this.#options.configFile, this.#options.input);
     const source = withConsoleSetting(files, converted, { name, value });
     const reloaded = reloadConfig(this.#loaded, source, () => false);
     if (reloaded.refusal !== undefined) throw reloaded.refusal;
-    this.#loaded = { ...reloaded, input: this.#loaded.input };
+    return { ...reloaded, input: this.#loaded.input };
   }
 
-  /** Applies the configuration that `load` stores in `#loaded`. */
-  #reload(log: Log, { engine, clients, cluster }: ProxyComponents, load: () => void): void {
+  async #reload(
+    log: Log,
+    proxy: ProxyComponents,
+    pauses: Pauses,
+    control: ServerControl,
+  ): Promise<void> {
+    const { cluster, engine, recovery } = proxy;
+    const { predecessor } = this.#options;
+    const next = this.#reread(log, cluster.state);
+    const isMove = movesCluster(writeNodes(cluster.state), next.config);
+    const only = onlyServerOf(this.#config) && onlyServerOf(next.config);
+    // One server moves as in PgBouncer: without a pause, and even if the new one is down.
+    if (!isMove || only !== undefined) {
+      this.#apply(log, proxy, next, isMove ? only?.id : undefined);
+      predecessor?.send({ kind: "reload" });
+      return;
+    }
+    requireMovable({ pauses, cluster, recovery });
+    const primary = await this.#findNewPrimary(next, engine.backendDeps.transport);
+    requireMovable({ pauses, cluster, recovery }); // the pause may have expired meanwhile
+    if (control.stopping) throw new ConfigError("cannot move the cluster during a shutdown");
+    predecessor?.disconnectClients();
+    this.#apply(log, proxy, next, primary);
+  }
+
+  /** The new servers may need other passwords and certificates, which must not apply yet. */
+  async #findNewPrimary(next: LoadedInput, transport: Transport): Promise<NodeId> {
+    const { config } = next;
+    const log = silentLog; // `#apply` logs these messages
+    const auth = this.#createAuth(
+      () => next,
+      () => config,
+    );
+    try {
+      auth.openPasswords(log);
+      const backendDeps = auth.backend(transport, auth.tlsFiles(log), log);
+      return await findNewPrimary({
+        config: () => config,
+        backendDeps: () => backendDeps,
+        addressOf: (node) => nodeAddress(config, node),
+        credentialOf: (user) => auth.passwords.credentialOf(user),
+        poolKey: () => auth.passwords.key ?? this.#auth.passwords.key,
+        log,
+      });
+    } finally {
+      auth.close();
+    }
+  }
+
+  /** `newPrimary` is set if the configuration moves the cluster. */
+  #apply(
+    log: Log,
+    { engine, clients, cluster }: ProxyComponents,
+    next: LoadedInput,
+    newPrimary?: NodeId,
+  ): void {
     const { transport } = engine.backendDeps;
     const before = this.#loaded;
-    load();
+    this.#loaded = next;
     let login: LoginDeps;
     let backendDeps: BackendDeps;
     try {
@@ -747,8 +816,16 @@ class Server {
       throw error;
     }
     this.#auth.reloadSecrets(log);
-    cluster.reconfigured();
-    clients.reconfigure(this.#config, login, backendDeps);
+    const reconfigure = (moved?: ClusterState) =>
+      clients.reconfigure(this.#config, login, backendDeps, moved);
+    if (newPrimary === undefined) {
+      cluster.reconfigured();
+      reconfigure();
+      return;
+    }
+    const address = serverOf(nodeAddress(this.#config, newPrimary));
+    log.write("LOG", `moving the cluster: writes go to node ${newPrimary} (${address})`);
+    cluster.move(newPrimary, reconfigure);
   }
 }
 
@@ -766,7 +843,7 @@ type ProxyComponents = {
   readonly deps: ProbeDeps;
   readonly watchdog: Watchdog | undefined;
   readonly decisions: FailoverDecisions;
-  readonly cluster: ControlPlane;
+  readonly cluster: CurrentControlPlane;
   readonly engine: Engine;
   readonly clients: ClientService;
   readonly allClients: AllClients;

@@ -7,7 +7,7 @@ import type { Log, LogSeverity } from "../../core/base/ports.ts";
 import { primaryOrMain } from "../../core/base/state.ts";
 import { directoryOf, resolvePath } from "../../core/config/path.ts";
 import type { Config } from "../../core/config/schema.ts";
-import { createLog, logSettingsOf } from "../../core/log/log.ts";
+import { createLog, logSettingsOf, silentLog } from "../../core/log/log.ts";
 import { redactPasswords } from "../../core/log/redact.ts";
 import { mergedView } from "../../core/reports/view/merged_view.ts";
 import type { StatementView } from "../../core/reports/view/view.ts";
@@ -86,9 +86,6 @@ export async function runWorker(files: WorkerFiles): Promise<void> {
 /** Load changes within this interval after a report are coalesced. */
 const LOAD_REPORT_INTERVAL_MS = 5;
 
-/** For messages that the main process logs already. */
-const silent: Log = { enabled: () => false, write() {}, as: () => silent };
-
 /** Forwards messages to the main process. If its queue is full, they are dropped and counted. */
 function logWriterOf(main: Main, log: () => Log) {
   let lost = 0;
@@ -134,7 +131,7 @@ class Worker {
       { processName: "CHILD", applicationName: "child", pid: process.pid },
     );
     logUncaughtErrors(log);
-    const transport = withDnsCache(await openTransport(setup.config, silent), log);
+    const transport = withDnsCache(await openTransport(setup.config, silentLog), log);
     const { raw } = transport;
     if (raw === undefined) {
       throw new Error("could not open the kernel transport, which workers require");
@@ -176,7 +173,7 @@ class Worker {
       processSecret: setup.processSecret,
     });
     this.#auth = auth;
-    auth.openPasswords(silent, log);
+    auth.openPasswords(silentLog, log);
     if (setup.poolKey !== undefined) auth.passwords.useKey(setup.poolKey);
     const authQueryDeps: ConstructorParameters<typeof AuthQuery>[0] = {
       config: () => settings.config,
@@ -274,12 +271,12 @@ class Worker {
       cancel: async (key) =>
         engine.cancelKeys.holderOf(key) !== undefined && (await engine.cancel(key)),
       publish: (next) => engine.publish(next),
-      reconfigure: (config, activeFiles, passwords) => {
+      reconfigure: (config, activeFiles, passwords, moved) => {
         builtInPasswords = passwords;
         settings.config = config;
-        auth.reloadSecrets(silent, log);
+        auth.reloadSecrets(silentLog, log);
         const { login, backendDeps } = depsOf(activeFiles);
-        engine.reconfigure(config, login, backendDeps);
+        engine.reconfigure(config, login, backendDeps, moved);
       },
       drain: async (nodes, timeoutMs) =>
         this.#hold(await engine.cluster.draining.drain(nodes, timeoutMs)),

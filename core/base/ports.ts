@@ -59,7 +59,7 @@ export interface ProcessControl {
   /** Starts shutdown without waiting. A second call can escalate the mode. */
   stop(mode: StopMode): void;
   /** Reloads the configuration. On error, logs and returns it and changes nothing. */
-  reload(): Error | undefined;
+  reload(): Promise<Error | undefined>;
   /** Begins a new log file. False when logging_collector is off. */
   rotateLog(): boolean;
 }

@@ -47,7 +47,7 @@ type Reloaded = Loaded & {
  * configuration unchanged. Parameters that need a restart are ignored. A reloadable parameter
  * removed from the file reverts to its default.
  *
- * `isDown` is needed because a backend's data directory can change only while it is down.
+ * `isDown` is needed because a server's data directory can change only while it is down.
  */
 export function reloadConfig(
   old: Loaded,
@@ -73,10 +73,18 @@ export function reloadConfig(
 
   const settings = new Map(old.settings);
   const errors: ConfigError[] = [];
-  const mayMove = keepsOnlyServer(old.config, lines);
+  const mayMove = mayChangeServers(old.config, lines);
+  const isReplaced = (id: NodeId) =>
+    ADDRESS_NAMES.some(
+      (name) => settings.get(name + id)?.value !== old.settings.get(name + id)?.value,
+    );
   const mayChange = (target: Target) =>
-    (mayMove && isAddress(target)) || mayChangeBackend(target, old.config, isDown);
-  for (const line of lines) {
+    (mayMove && isAddress(target)) ||
+    mayChangeBackend(target, old.config, (id) => isDown(id) || isReplaced(id));
+  // Whether a data directory can change depends on the node's new address.
+  for (const line of lines.toSorted(
+    (a, b) => Number(namesDataDirectory(a)) - Number(namesDataDirectory(b)),
+  )) {
     try {
       messages.push(...reloadLine(line, settings, old.config, mayChange));
     } catch (error) {
@@ -85,7 +93,10 @@ export function reloadConfig(
     }
   }
   const missing = errors.length > 0 ? [] : removedKeys(lines, old.settings); // names may be invalid
-  const removed = resetToDefaults(missing, settings, old.config, isDown);
+  const removed = resetToDefaults(missing, settings, old.config, {
+    mayChange,
+    mayRemoveNodes: mayMove,
+  });
   const pools = readPools(source, settings, errors);
   if (errors[0] !== undefined) return refusedFor(errors[0], errors.slice(1));
   const pending = [...removed.pending, ...pendingRestartMessages(lines, settings)];
@@ -121,11 +132,16 @@ const isReloadable = ({ name, row }: Target, old: Config): boolean =>
 
 const namesServer = ({ name }: Setting): boolean => /^backend_port[0-9]+$/.test(name);
 
-const isAddress = ({ name }: Target): boolean =>
-  name === "backend_hostname" || name === "backend_port";
+const namesDataDirectory = ({ name }: Setting): boolean =>
+  name.startsWith("backend_data_directory");
 
-/** With several servers, a new address could swap their roles, so it needs a restart. */
-function keepsOnlyServer(old: Config, lines: readonly Setting[]): boolean {
+const ADDRESS_NAMES: readonly string[] = ["backend_hostname", "backend_port"];
+const isAddress = ({ name }: Target): boolean => ADDRESS_NAMES.includes(name);
+
+/** Only in streaming replication can pgpool verify that several servers have the same data. */
+function mayChangeServers(old: Config, lines: readonly Setting[]): boolean {
+  if (old.cluster_source !== "static") return false;
+  if (old.backend_clustering_mode === "streaming_replication") return true;
   const only = onlyServerOf(old);
   if (only === undefined) return false;
   // `targetOf` would throw for an index out of range, which `reloadLine` reports with its line.
@@ -149,13 +165,13 @@ function resetToDefaults(
   keys: readonly string[],
   settings: Map<string, SettingEntry>,
   old: Config,
-  isDown: (id: NodeId) => boolean,
+  rules: { readonly mayChange: (target: Target) => boolean; readonly mayRemoveNodes: boolean },
 ): Record<"applied" | "pending", readonly ConfigMessage[]> {
-  const applied: ConfigMessage[] = [];
   const removedNodes = keys
     .flatMap((key) => /^backend_port([0-9]+)$/.exec(key)?.[1] ?? [])
     .filter((index) => wasUsed(old, nodeId(Number(index))));
-  const pending = removedNodes.map(
+  const applied: ConfigMessage[] = [];
+  const pending = (rules.mayRemoveNodes ? [] : removedNodes).map(
     (index): ConfigMessage => ({
       severity: "WARNING",
       message: `backend ${index} is no longer in the configuration file, but stays until a restart`,
@@ -167,9 +183,11 @@ function resetToDefaults(
     const entry = settings.get(key);
     if (target === undefined || entry === undefined) continue;
     const { name, row, index } = target;
-    // A node removed from the file keeps its parameters.
-    if (row.perNode === "backend" && removedNodes.includes(String(index))) continue;
-    const mayChange = isReloadable(target, old) && mayChangeBackend(target, old, isDown);
+    if (row.perNode === "backend" && removedNodes.includes(String(index))) {
+      if (rules.mayRemoveNodes) settings.delete(key);
+      continue;
+    }
+    const mayChange = isReloadable(target, old) && rules.mayChange(target);
     if (mayChange) settings.delete(key);
     const initial = mayChange ? settingValue(settings, key, name) : initialValue(name, row);
     if (String(initial) === String(entry.value)) continue;
@@ -225,7 +243,7 @@ function pendingRestartMessages(
 }
 
 /**
- * An existing backend's address cannot change (but see `keepsOnlyServer`), and its data directory
+ * An existing backend's address cannot change (but see `mayChangeServers`), and its data directory
  * can change only while it is down.
  */
 function mayChangeBackend(target: Target, old: Config, isDown: (id: NodeId) => boolean): boolean {

@@ -1,6 +1,9 @@
-/** A reload may change the address of a cluster's only server. */
+/** Decides what new server addresses in a reloaded configuration mean. */
 
+import { type ClusterState, type NodeId, primaryOrMain } from "../base/state.ts";
 import { type BackendConfig, type Config, isUsed } from "./schema.ts";
+
+export type NodeAddress = Pick<BackendConfig, "id" | "hostname" | "port">;
 
 /** Undefined if the cluster has several servers, or discovers them. */
 export function onlyServerOf(config: Config): BackendConfig | undefined {
@@ -8,9 +11,22 @@ export function onlyServerOf(config: Config): BackendConfig | undefined {
   return used.length === 1 && config.cluster_source === "static" ? used[0] : undefined;
 }
 
-/** The only server, if its address differs between the configurations. */
-export function movedServer(before: Config, after: Config): BackendConfig | undefined {
-  const from = onlyServerOf(before);
-  const to = from && after.backends[from.id];
-  return to?.hostname === from?.hostname && to?.port === from?.port ? undefined : to;
+/** Whether the configuration gives this node another address, or lacks it. */
+export function hasMoved({ id, hostname, port }: NodeAddress, { backends }: Config): boolean {
+  return backends[id]?.hostname !== hostname || backends[id].port !== port;
 }
+
+/** The nodes that receive writes, or would again if the lost primary returned. */
+export function writeNodes(state: ClusterState): readonly NodeAddress[] {
+  const used = state.nodes.filter(({ port }) => port !== 0);
+  const writer: NodeId | undefined =
+    state.primary ?? state.quarantinedPrimary ?? state.lostPrimary ?? primaryOrMain(state);
+  const isOnlyWriter = state.mode === "streaming_replication" && writer !== undefined;
+  return used
+    .filter(({ id }) => !isOnlyWriter || id === writer)
+    .map(({ id, hostname, port }) => ({ id, hostname, port }));
+}
+
+/** Whether writes would go to another server. Pools, caches and monitoring then start over. */
+export const movesCluster = (nodes: readonly NodeAddress[], config: Config): boolean =>
+  config.cluster_source === "static" && nodes.some((node) => hasMoved(node, config));

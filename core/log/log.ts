@@ -175,3 +175,6 @@ function jsonLine(
 /** Invalid UTF-8 bytes are stored as lone surrogates, which strict JSON parsers reject. */
 const wellFormed = (_key: string, value: unknown): unknown =>
   typeof value === "string" ? forDisplay(value) : value;
+
+/** For messages that are logged elsewhere. */
+export const silentLog: Log = { enabled: () => false, write() {}, as: () => silentLog };

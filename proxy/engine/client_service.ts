@@ -46,7 +46,13 @@ export interface ClientService {
   publish(state: ClusterState): void;
   /** Throws if the configuration cannot be applied without a restart. */
   checkReload?(config: Config): void;
-  reconfigure(config: Config, login: LoginDeps, backendDeps: BackendDeps): void;
+  /** `moved` is the state of the new servers, if the reload moves the cluster. */
+  reconfigure(
+    config: Config,
+    login: LoginDeps,
+    backendDeps: BackendDeps,
+    moved?: ClusterState,
+  ): void;
   /** Resolves when all processes have applied the last `reconfigure`. Rejects if one hangs. */
   confirmReload(): Promise<void>;
   /** No new transaction begins on these nodes until `release`. */
@@ -112,7 +118,7 @@ export const serviceOf = (engine: Engine, raw?: RawSockets): ClientService => ({
     return engine.cluster.queryCache;
   },
   publish: (state) => engine.publish(state),
-  reconfigure: (config, login, deps) => engine.reconfigure(config, login, deps),
+  reconfigure: (...reloaded) => engine.reconfigure(...reloaded),
   confirmReload: async () => {},
   drain: (nodes, timeoutMs) => engine.cluster.draining.drain(nodes, timeoutMs),
   quiesce: (timeoutMs, signal) => engine.cluster.draining.quiesce(timeoutMs, signal),

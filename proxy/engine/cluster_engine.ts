@@ -7,13 +7,13 @@
 import type { PgpoolError } from "../../core/base/errors.ts";
 import type { Clock, Log, Random } from "../../core/base/ports.ts";
 import type { ClusterState, NodeId } from "../../core/base/state.ts";
-import { isLive, primaryOrMain, replicates } from "../../core/base/state.ts";
+import { isLive, nodeId, primaryOrMain, replicates } from "../../core/base/state.ts";
 import { clampDelay } from "../../core/base/timer.ts";
 import { isFailoverExternal } from "../../core/config/external_failover.ts";
 import type { PoolServer } from "../../core/config/pools/resolve.ts";
 import { consistencyOf } from "../../core/config/read_consistency.ts";
 import type { Config } from "../../core/config/schema.ts";
-import { onlyServerOf } from "../../core/config/server_move.ts";
+import { hasMoved } from "../../core/config/server_move.ts";
 import type { Limits } from "../../core/config/workers.ts";
 import { healthyView } from "../../core/failover/health/unhealthy_standbys.ts";
 import { stalePrimaries } from "../../core/failover/primary/primary_change.ts";
@@ -69,7 +69,7 @@ export interface ProcessServices {
   readonly login: LoginDeps;
   readonly createAuthQuery: AuthQueryFactory | undefined;
   readonly fenceLogin: (() => BackendLogin) | undefined;
-  readonly monitorConnections: MonitorConnections | undefined;
+  readonly monitorConnections: Pick<MonitorConnections, "query"> | undefined;
   readonly loginFailures: Map<string, number>;
   readonly limits: Limits;
   readonly backendDeps: BackendDeps;
@@ -116,7 +116,8 @@ export type ClusterOptions = {
 export class ClusterEngine implements LoginEngine {
   /** Undefined for the cluster of pgpool.conf. */
   server: PoolServer | undefined;
-  #isRetired = false;
+  /** The servers that it had when the cluster of pgpool.conf moved. */
+  #formerBackends: Config["backends"] | undefined;
   readonly #hostList: HostList | undefined;
   config: Config;
   limits: Limits;
@@ -219,7 +220,7 @@ export class ClusterEngine implements LoginEngine {
     this.sharedPools = new SharedPools(this, log);
   }
 
-  get monitorConnections(): MonitorConnections | undefined {
+  get monitorConnections(): Pick<MonitorConnections, "query"> | undefined {
     return this.server === undefined ? this.process.monitorConnections : undefined;
   }
 
@@ -243,7 +244,9 @@ export class ClusterEngine implements LoginEngine {
 
   addressOf(node: NodeId): BackendAddress {
     const { config, server } = this;
-    return server ? standaloneAddress(config, server, this.#hostList) : nodeAddress(config, node);
+    if (server === undefined || this.#formerBackends !== undefined)
+      return nodeAddress(config, node);
+    return standaloneAddress(config, server, this.#hostList);
   }
 
   #eachClient(work: (client: Client) => void): void {
@@ -291,12 +294,12 @@ export class ClusterEngine implements LoginEngine {
     this.routing.publish(state);
     this.cancelGuard.observe(published);
     // A drained node goes down twice: for sessions when the drain starts, and when it is detached.
-    const hasMoved = movesWrites(before, state) || movesWrites(publishedBefore, published);
+    const hasNewWriter = movesWrites(before, state) || movesWrites(publishedBefore, published);
     // A standby that has served in place of a primary replays the rest of its WAL at its promotion.
     const isPromoted = state.primary !== undefined && state.primary !== before.primary;
     // At startup nothing has been read, so results in memcached stay valid.
     const hasRead = (this.changes?.selects ?? 0) > 0;
-    if (hasMoved || (isPromoted && hasRead)) this.changes?.clear("failover");
+    if (hasNewWriter || (isPromoted && hasRead)) this.changes?.clear("failover");
     const drained = goneNodes(before, state).filter(({ isDraining }) => isDraining);
     const deposed = stalePrimaries(publishedBefore, published, this.config.backends);
     const lost = goneNodes(healthyView(publishedBefore), healthyView(published));
@@ -347,12 +350,12 @@ export class ClusterEngine implements LoginEngine {
 
   // ---------------------------------------------------------------- reload and timers
 
-  /** Turns a cluster of one server into a standalone server at its current address. */
+  /** Keeps the current addresses for the remaining clients, without a control plane. */
   retire(control: EngineControl): void {
-    const { hostname = "", port = 0 } = onlyServerOf(this.config) ?? {};
+    const { hostname, port } = this.addressOf(primaryOrMain(this.#state) ?? nodeId(0));
     this.server = { key: `${hostname}:${port}`, hosts: [hostname], port, loadBalanceHosts: true };
     this.control = control;
-    this.#isRetired = true;
+    this.#formerBackends = this.config.backends;
     // New clients of this server use another cluster, whose writes this cache never sees.
     this.changes?.shared?.close();
     this.changes?.beginExternalWrites();
@@ -361,6 +364,8 @@ export class ClusterEngine implements LoginEngine {
   /** Called when the process has a new configuration. */
   reconfigure(): void {
     const config = this.#currentConfig();
+    const isStatic = this.server === undefined && config.cluster_source === "static";
+    const replaced = this.config.backends.filter((each) => isStatic && hasMoved(each, config));
     this.config = config;
     this.limits = this.process.limits;
     this.backendDeps = this.process.backendDeps;
@@ -368,12 +373,14 @@ export class ClusterEngine implements LoginEngine {
     this.routing.reconfigure(config);
     this.fence.disconnect(); // the addresses or the login may have changed
     this.changes?.configure({ ...config, read_consistency: this.readConsistency });
+    for (const { id } of replaced) this.endpoints.addressChanged(id);
   }
 
   #currentConfig(): Config {
     const { config } = this.process;
     // Running sessions cannot change their clustering mode.
-    return this.server === undefined || this.#isRetired ? config : standaloneConfig(config);
+    if (this.#formerBackends !== undefined) return { ...config, backends: this.#formerBackends };
+    return this.server === undefined ? config : standaloneConfig(config);
   }
 
   /** Called once a second. */

@@ -1,5 +1,6 @@
 /** The cluster of pgpool.conf and the standalone servers in use. */
 
+import type { ClusterState } from "../../core/base/state.ts";
 import type { PoolServer } from "../../core/config/pools/resolve.ts";
 import { standaloneState } from "../../core/failover/servers/standalone.ts";
 import type { EngineControl } from "../server/engine_control.ts";
@@ -35,15 +36,15 @@ export class Clusters implements Iterable<ClusterEngine> {
   }
 
   /**
-   * Starts with empty pools and caches after the only server's address has changed. The previous
-   * cluster keeps the old address for its remaining clients. Must precede its `reconfigure`.
+   * Starts with empty pools and caches after the cluster has moved. The previous
+   * cluster keeps the old addresses for its remaining clients. Must precede its `reconfigure`.
    */
-  replaceMain(): void {
+  replaceMain(state: ClusterState): void {
     const previous = this.main;
-    const { counters, draining } = previous;
+    const { counters } = previous;
     previous.retire(noControlPlane);
     this.#standalone.set(Symbol(), previous);
-    const options = { ...this.#mainOptions, state: draining.published, counters };
+    const options = { ...this.#mainOptions, state, counters };
     this.main = new ClusterEngine(this.#process, options);
     this.main.changes?.clear("failover"); // memcached has the old server's results
   }

@@ -9,7 +9,6 @@ import type { ClusterState } from "../../core/base/state.ts";
 import { limitsAllModes } from "../../core/config/pool_limits.ts";
 import type { PoolServer } from "../../core/config/pools/resolve.ts";
 import type { Config } from "../../core/config/schema.ts";
-import { movedServer } from "../../core/config/server_move.ts";
 import { type Limits, limitsOf, type WorkerShare } from "../../core/config/workers.ts";
 import type { StatementBlock } from "../../core/reports/console/statement_blocks.ts";
 import type { AdminResponse } from "../../core/reports/show/response.ts";
@@ -62,7 +61,7 @@ export type EngineOptions = {
   /** The login for the WAL fence's connections. */
   readonly fenceLogin?: () => BackendLogin;
   /** For `CancelGuard`. */
-  readonly monitorConnections?: MonitorConnections;
+  readonly monitorConnections?: Pick<MonitorConnections, "query">;
   readonly backendDeps: BackendDeps;
   readonly control: EngineControl;
   readonly answer: AdminHandler;
@@ -118,7 +117,7 @@ export class Engine implements ProcessServices {
   login: LoginDeps;
   readonly createAuthQuery: AuthQueryFactory | undefined;
   readonly fenceLogin: (() => BackendLogin) | undefined;
-  readonly monitorConnections: MonitorConnections | undefined;
+  readonly monitorConnections: Pick<MonitorConnections, "query"> | undefined;
   backendDeps: BackendDeps;
   readonly parser: StatementParser;
   readonly log: Log;
@@ -319,17 +318,23 @@ export class Engine implements ProcessServices {
 
   // ---------------------------------------------------------------- reload and timers
 
-  reconfigure(config: Config, login: LoginDeps, backendDeps: BackendDeps): void {
+  /** `moved` is the state of the new servers, if the reload moves the cluster. */
+  reconfigure(
+    config: Config,
+    login: LoginDeps,
+    backendDeps: BackendDeps,
+    moved?: ClusterState,
+  ): void {
     const previous = new Map<object, Config>([...this.clusters].map((each) => [each, each.config]));
     const isTlsChanged = hasServerTlsChanged(this, { config, backendDeps });
-    const hasMoved = movedServer(this.config, config) !== undefined;
+
     // No limit would count the connections that slots have cached.
     if (limitsAllModes(config) && !limitsAllModes(this.config)) this.expireConnections(undefined);
     this.config = config;
     this.limits = this.#part === undefined ? config : limitsOf(config, this.#part);
     this.login = login;
     this.backendDeps = backendDeps;
-    if (hasMoved) this.clusters.replaceMain();
+    if (moved !== undefined) this.clusters.replaceMain(moved);
     for (const cluster of this.clusters) cluster.reconfigure();
     // Pooled connections may not satisfy the new TLS settings.
     if (isTlsChanged) this.expireConnections(undefined);

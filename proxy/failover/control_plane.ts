@@ -17,8 +17,10 @@ import {
 } from "../../core/base/state.ts";
 import { clampDelay } from "../../core/base/timer.ts";
 import { isFailoverExternal } from "../../core/config/external_failover.ts";
-import type { BackendConfig, Config } from "../../core/config/schema.ts";
-import { movedServer } from "../../core/config/server_move.ts";
+import { serverOf } from "../../core/failover/primary/primary_record.ts";
+import type { Config } from "../../core/config/schema.ts";
+import { isUsed } from "../../core/config/schema.ts";
+import { hasMoved } from "../../core/config/server_move.ts";
 import type { HealthInput, NodeHealth } from "../../core/failover/health/health.ts";
 import type { PrimaryChange } from "../../core/failover/primary/primary_change.ts";
 import { promotesInternally } from "../../core/failover/promotion/promotion_limits.ts";
@@ -445,23 +447,39 @@ export class ControlPlane implements ClusterControl, EngineControl {
     this.#failover.stop();
   }
 
-  /** Called after a reload, once `deps.config()` returns the new configuration. */
-  reconfigured(cause = "configuration reload"): void {
-    const config = this.#options.deps.config();
-    const moved = movedServer(this.#config, config);
-    this.#config = config;
-    if (moved !== undefined) this.#replaceServer(moved);
-    this.#controller.reconfigure(config.backends, cause);
-    this.#streaming.clusterChanged();
-    this.#health.check(this.state.nodes.map(({ id }) => id));
+  /** Like `stop`, when another control plane takes over the status files. */
+  retire(): void {
+    this.#controller.freezeStatus();
+    this.#lastPrimary.close();
+    this.stop();
   }
 
-  #replaceServer(backend: BackendConfig): void {
-    const { id, hostname, port } = backend;
-    this.#options.log.write("LOG", `the address of node ${id} changed to ${hostname}:${port}`);
-    this.#controller.replaceServer(backend);
-    this.#statsReaders.clear();
-    this.#streaming.onServerReplaced(id);
+  /** Like `start`, after a reload has moved the cluster to servers whose primary is known. */
+  async startWith(primary: NodeId | undefined): Promise<void> {
+    this.#controller.setPrimary(primary);
+    await this.start();
+    this.#streaming.checkNow();
+  }
+
+  /** Called after a reload that does not move the cluster, once `deps.config()` returns the new configuration. */
+  reconfigured(cause = "configuration reload"): void {
+    const { deps, log } = this.#options;
+    const config = deps.config();
+    const isStatic = config.cluster_source === "static";
+    const replaced = isStatic
+      ? this.#config.backends.filter((each) => isUsed(each) && hasMoved(each, config))
+      : [];
+    this.#config = config;
+    for (const { id } of replaced) {
+      const backend = config.backends[id];
+      const change =
+        backend && isUsed(backend) ? `has the new address ${serverOf(backend)}` : "is removed";
+      log.write("LOG", `node ${id} ${change}`);
+      this.#streaming.onServerReplaced(id);
+    }
+    this.#controller.reconfigure(config.backends, cause, isStatic);
+    this.#streaming.clusterChanged();
+    this.#health.check(this.state.nodes.map(({ id }) => id));
   }
 
   /**

@@ -8,7 +8,6 @@ import {
   type BackendNode,
   type ClusteringMode,
   type ClusterState,
-  hasPrimary,
   isLive,
   type Lineage,
   type NodeId,
@@ -258,34 +257,33 @@ export class Controller {
     this.#publish(withNode(this.#state, id, report, this.#clock()));
   }
 
-  /** The only node has a new address. It is usable at once, even if the old server was down. */
-  replaceServer(backend: BackendConfig): void {
-    const { version, mode, nodes, ongoing } = this.#state;
-    this.#publish(
-      {
-        version: version + 1,
-        mode,
-        nodes: nodes.with(backend.id, initialNode(backend, mode, this.#clock())),
-        primary: hasPrimary(this.#state) ? backend.id : undefined,
-        ongoing,
-      },
-      "a reload changed the server address",
-    );
-  }
-
-  /** New weights, addresses and nodes; a new server starts down. */
-  reconfigure(backends: readonly BackendConfig[], cause?: string): void {
+  /**
+   * New weights, addresses and nodes. A new server starts down, unless `keepsStatus` lets it replace
+   * an attached one. Sessions may finish their work on a removed node, which keeps its ID.
+   */
+  reconfigure(backends: readonly BackendConfig[], cause?: string, keepsStatus = false): void {
     const now = this.#clock();
-    const nodes = backends.map((backend): BackendNode => {
-      const node = this.#state.nodes[backend.id];
+    const before = this.#state.nodes;
+    const configured = backends.map((backend): BackendNode => {
+      const node = before[backend.id];
       const { hostname, port } = backend;
       if (node !== undefined && port !== 0 && node.hostname === hostname && node.port === port) {
         return { ...node, weight: backend.weightFraction };
       }
       const fresh = initialNode(backend, this.#state.mode, now);
-      if (fresh.status === "unused") return fresh;
+      if (fresh.status === "unused") return { ...fresh, isRetired: true };
+      if (keepsStatus && node !== undefined && isLive(node)) return fresh;
       return { ...fresh, status: "down", isAwaited: this.#areAwaited };
     });
+    const removed = before.slice(backends.length).map(({ id }): BackendNode => {
+      const fresh = initialNode(
+        { id, hostname: "", port: 0, weightFraction: 0 },
+        this.#state.mode,
+        now,
+      );
+      return { ...fresh, isRetired: true };
+    });
+    const nodes = [...configured, ...removed];
     const { primary } = this.#state;
     const primaryNode = primary === undefined ? undefined : nodes[primary];
     const isPrimaryLive = primaryNode !== undefined && isLive(primaryNode);
@@ -340,7 +338,11 @@ export class Controller {
   }
 }
 
-function initialNode(backend: BackendConfig, mode: ClusteringMode, now: number): BackendNode {
+function initialNode(
+  backend: Pick<BackendConfig, "id" | "hostname" | "port" | "weightFraction">,
+  mode: ClusteringMode,
+  now: number,
+): BackendNode {
   return {
     id: backend.id,
     hostname: backend.hostname,

@@ -1,8 +1,10 @@
 /** Builds the address of each kind of connection target, and resolves its TLS settings. */
+
 import { isDeepStrictEqual } from "node:util";
 import { type NodeId, nodeId } from "../../core/base/state.ts";
 import type { PoolServer } from "../../core/config/pools/resolve.ts";
 import type { Config } from "../../core/config/schema.ts";
+import { hasMoved } from "../../core/config/server_move.ts";
 import { DEFAULT_TLS_PROFILE, tlsProfileOf } from "../../core/config/server_tls.ts";
 import type { ClientTls } from "../transport/conn.ts";
 import type { BackendTls } from "../transport/handshake.ts";
@@ -85,13 +87,15 @@ type TlsSetup = { readonly config: Config; readonly backendDeps: OutgoingTls };
 /** Whether a reload changed the TLS settings of an existing server, or their files. */
 export function hasServerTlsChanged(before: TlsSetup, after: TlsSetup): boolean {
   const profileOf = ({ config }: TlsSetup, id: NodeId) => nodeAddress(config, id).tlsProfile;
+  const kept = before.config.backends.filter((each) => !hasMoved(each, after.config));
   const old = tlsAtLastReload(before.backendDeps);
   const next = tlsAtLastReload(after.backendDeps);
   return (
     (after.config.backend_sslmode !== "" && !isDeepStrictEqual(old.tls, next.tls)) ||
-    before.config.backends.some(({ id }) => profileOf(before, id) !== profileOf(after, id)) ||
+    kept.some(({ id }) => profileOf(before, id) !== profileOf(after, id)) ||
     [...(old.tlsProfiles ?? [])].some(
-      ([key, tls]) => !isDeepStrictEqual(tls, next.tlsProfiles?.get(key)),
+      ([key, tls]) =>
+        next.tlsProfiles?.has(key) && !isDeepStrictEqual(tls, next.tlsProfiles.get(key)),
     )
   );
 }

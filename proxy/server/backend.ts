@@ -83,7 +83,7 @@ export class Backend implements ConnHandler {
   hasExternalPassword = false;
   /** Repeats this connection's login without its client. Undefined after pass-through authentication. */
   login: BackendLogin | undefined;
-  /** Undefined if the server could not be identified. */
+  /** Set by `Endpoints`. */
   server: EndpointServer | undefined;
   onIdleLost: IdleListener | undefined;
   /** The internal query in progress, if any. */

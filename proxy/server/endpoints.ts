@@ -50,7 +50,9 @@ const SWEEP_TICKS = 60;
 
 export class Endpoints {
   readonly #engine: EndpointEngine;
-  readonly #endpoints: Endpoint[] = [];
+  readonly #endpoints: (Endpoint | undefined)[] = [];
+  /** For each node, stands for the servers at its current address that could not be identified. */
+  readonly #unidentified: ({ retiredAt: number | undefined } | undefined)[] = [];
   /** The last successful login of each node, for probes: pgpool may have no role of its own. */
   readonly #logins = new Map<NodeId, BackendLogin>();
   readonly #probing = new Set<NodeId>();
@@ -80,7 +82,10 @@ export class Endpoints {
     const engine = this.#engine;
     const startedAt = Date.now();
     const address = engine.addressOf(node);
+    this.#unidentified[node] ??= { retiredAt: undefined };
+    const unidentified = this.#unidentified[node];
     const backend = await this.#openWithBackoff(node, address, login, signal);
+    backend.server = unidentified;
     // A WAL sender may not accept SQL. In native replication a replaced server needs online recovery.
     if (login.isReplication === true || replicates(engine.state)) return backend;
     // The hosts of a list do not replace each other.
@@ -92,7 +97,7 @@ export class Endpoints {
     const identity = await this.#identify(node, backend, startedAt);
     signal.removeEventListener("abort", close);
     if (signal.aborted && backend.closed) throw aborted(node, signal);
-    if (identity === undefined) return backend;
+    if (identity === undefined || backend.isRetired) return backend;
     if (this.#acceptsWrites(node) && this.#isFormerPrimary(node, identity)) {
       backend.close();
       throw notAccepted(
@@ -181,6 +186,17 @@ export class Endpoints {
       if (identity === undefined || this.#isForeign(id, identity)) continue;
       if (identity.startedAt !== before.nodes[id]?.identity?.startedAt) this.#observe(id, identity);
     }
+  }
+
+  /** A reload has changed or removed a standby's address. Its running reads may finish. */
+  addressChanged(node: NodeId): void {
+    const unidentified = this.#unidentified[node];
+    if (unidentified !== undefined) unidentified.retiredAt = Date.now();
+    this.#endpoints[node]?.retireAll(Date.now());
+    this.#endpoints[node] = this.#unidentified[node] = undefined;
+    this.#logins.delete(node);
+    this.#sweepUntil = this.#ticks + SWEEP_TICKS;
+    this.#engine.connections.closeRetired();
   }
 
   /** Called once a second. */

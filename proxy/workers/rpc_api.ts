@@ -68,7 +68,12 @@ export interface WorkerApi extends ClientDirectory {
   /** False when the client is not here. */
   cancel(key: CancelKey): Promise<boolean>;
   publish(state: ClusterState): void;
-  reconfigure(config: Config, files: LoadedFiles, builtInPasswords: string | undefined): void;
+  reconfigure(
+    config: Config,
+    files: LoadedFiles,
+    builtInPasswords: string | undefined,
+    moved: ClusterState | undefined,
+  ): void;
   drain(nodes: readonly NodeId[], timeoutMs: number): Promise<DrainHandle>;
   quiesce(timeoutMs: number, signal: AbortSignal): Promise<DrainHandle>;
   release(id: number): void;

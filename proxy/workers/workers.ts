@@ -150,7 +150,7 @@ export class Workers implements ClientService {
     });
     const { config } = engine;
     const state = this.#state;
-    const { login } = engine;
+    const { login, cluster } = engine;
     const setup: WorkerSetup = {
       part: { index, count: this.#options.count },
       config,
@@ -182,6 +182,7 @@ export class Workers implements ClientService {
         engine.config,
         exportLoadedFiles(engine),
         this.#options.builtInPasswords(),
+        engine.cluster === cluster ? undefined : this.#state,
       );
     if (this.#state !== state) worker.calls.notify("publish", this.#state);
     const { list: blocks } = engine.blocks;
@@ -402,14 +403,21 @@ export class Workers implements ClientService {
     checkLimitsForWorkers(this.#options.count, config);
   }
 
-  reconfigure(config: Config, login: LoginDeps, backendDeps: BackendDeps): void {
+  reconfigure(
+    config: Config,
+    login: LoginDeps,
+    backendDeps: BackendDeps,
+    moved?: ClusterState,
+  ): void {
     const isReload = login !== this.#engine.login && backendDeps.tlsBeforeRenewal === undefined;
     const reloaded = reloadForWorkers(this.#options.count, config, this.#engine.config);
     if (isReload && reloaded.warning !== undefined) this.#log.write("WARNING", reloaded.warning);
-    this.#engine.reconfigure(reloaded.config, login, backendDeps);
+    this.#engine.reconfigure(reloaded.config, login, backendDeps, moved);
     const files = exportLoadedFiles(this.#engine);
     const passwords = this.#options.builtInPasswords();
-    this.#broadcast((calls) => calls.notify("reconfigure", reloaded.config, files, passwords));
+    this.#broadcast((calls) =>
+      calls.notify("reconfigure", reloaded.config, files, passwords, moved),
+    );
   }
 
   /** Calls are handled in order, so any response confirms the earlier ones. */

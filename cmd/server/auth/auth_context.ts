@@ -94,6 +94,7 @@ export class AuthContext {
 
   close(): void {
     this.#tlsWatcher.stop();
+    clearTimeout(this.#expiryTimer);
     this.#pam.close();
   }
 

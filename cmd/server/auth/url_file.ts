@@ -70,7 +70,7 @@ export class UrlFile {
         await this.#ports.testLogins(this.#read().input);
         if (!isDue()) continue;
         log.write("LOG", `URL file "${this.#path}" has changed`);
-        control.reload();
+        await control.reload();
       } catch (error) {
         this.#warnOnce(log, error);
       }

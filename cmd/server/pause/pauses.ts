@@ -105,6 +105,13 @@ export class Pauses {
     this.#undo(pause, reason);
   }
 
+  /** Whether a PAUSE of all databases is complete and in effect. */
+  get isComplete(): boolean {
+    return [...this.#active].some(
+      ({ database, isComplete }) => database === undefined && isComplete,
+    );
+  }
+
   /** The error for the operator, if a pause has reached its deadline and no RESUME has reported it. */
   expiryOf(database: string | undefined): ConsoleError | undefined {
     const found = [...this.#expired].find(([pause]) => overlaps(pause, database));

@@ -16,8 +16,8 @@ type Server = {
   readonly untilEmpty: () => Promise<void>;
   /** Terminates all sessions with a shutdown error. */
   readonly terminateClients: () => void;
-  /** Throws if a file is invalid, leaving the old configuration in effect. */
-  readonly reload: () => void;
+  /** Rejects if a file is invalid, leaving the old configuration in effect. */
+  readonly reload: () => Promise<void>;
   readonly onReloadResult?: (error: Error | undefined) => void;
   /** False without log files (logging_collector). */
   readonly rotateLog: () => boolean;
@@ -30,6 +30,7 @@ export class ServerControl implements ProcessControl {
   readonly stopped: Promise<void>;
   readonly #server: Server;
   #mode: StopMode | undefined;
+  #lastReload: Promise<Error | undefined> = Promise.resolve(undefined);
   #end: () => void = () => undefined;
   #fail: (error: unknown) => void = () => undefined;
 
@@ -91,9 +92,15 @@ export class ServerControl implements ProcessControl {
       .catch(this.#fail);
   }
 
-  reload(): Error | undefined {
+  /** Reloads run in order, since one may have to probe new servers. */
+  reload(): Promise<Error | undefined> {
+    this.#lastReload = this.#lastReload.then(() => this.#reload());
+    return this.#lastReload;
+  }
+
+  async #reload(): Promise<Error | undefined> {
     try {
-      this.#server.reload();
+      await this.#server.reload();
       this.#server.onReloadResult?.(undefined);
       return undefined;
     } catch (thrown) {
@@ -114,7 +121,7 @@ export class ServerControl implements ProcessControl {
     process.on("SIGTERM", () => this.stop("smart"));
     onInterrupt(() => this.stop("fast"));
     process.on("SIGQUIT", () => this.stop("immediate"));
-    process.on("SIGHUP", () => this.reload());
+    process.on("SIGHUP", () => void this.reload());
     process.on("SIGUSR1", () => void this.rotateLog());
     process.on("SIGUSR2", () => undefined);
   }

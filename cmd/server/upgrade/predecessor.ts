@@ -8,9 +8,13 @@ import { setTimeout as delay } from "node:timers/promises";
 import { PgpoolError } from "../../../core/base/errors.ts";
 import type { Log } from "../../../core/base/ports.ts";
 import { type ClusterState, hasPrimary, type NodeId } from "../../../core/base/state.ts";
+import { serverOf } from "../../../core/failover/primary/primary_record.ts";
 import type { Config } from "../../../core/config/schema.ts";
+import { movesCluster } from "../../../core/config/server_move.ts";
+import { parsePrimaryRecord } from "../../../core/failover/primary/primary_record.ts";
 import type { StatementBlock } from "../../../core/reports/console/statement_blocks.ts";
 import type { ControlPlane } from "../../../proxy/failover/control_plane.ts";
+import type { StatusStore } from "../../../proxy/failover/controller.ts";
 import { CANCEL_TIMEOUT_MS, type CancelKey } from "../../../proxy/server/cancel_keys.ts";
 import type { InheritedSockets, SharedSocket } from "../../../proxy/transport/conn.ts";
 import { summaryOf, viewOf } from "../../../watchdog/election/requests.ts";
@@ -60,6 +64,8 @@ export class Predecessor {
   readonly #exited = Promise.withResolvers<void>();
   readonly #nodeResponse = Promise.withResolvers<UpgradeMessage>();
   readonly #isSupported: boolean;
+  readonly #writeNodes: InheritedState["writeNodes"];
+  #writesElsewhere = false;
   /** Commands with a pending response, by id. */
   readonly #pending = new Map<number, (isComplete: boolean) => void>();
   #log: Log | undefined;
@@ -76,7 +82,8 @@ export class Predecessor {
     return this.#exited.promise;
   }
 
-  private constructor({ sockets, disabled = [], blocks }: InheritedState) {
+  private constructor({ sockets, disabled = [], blocks, writeNodes }: InheritedState) {
+    this.#writeNodes = writeNodes;
     this.#isSupported = blocks !== undefined;
     this.disabled = disabled;
     this.blocks = blocks ?? [];
@@ -215,11 +222,35 @@ export class Predecessor {
     throw new PgpoolError("the new process could not find the primary");
   }
 
+  /** Finds out whether the old process writes to other servers than this one will. */
+  compareServers(config: Config, primaryStore: StatusStore | undefined): void {
+    if (this.#writeNodes !== undefined) {
+      this.#writesElsewhere = movesCluster(this.#writeNodes, config);
+      return;
+    }
+    const recorded = recordedServer(primaryStore);
+    this.#writesElsewhere =
+      recorded !== undefined &&
+      config.cluster_source === "static" &&
+      !config.backends.map(serverOf).includes(recorded);
+  }
+
+  /** Stops the old process, so that two primaries never take writes. */
+  disconnectClients(): void {
+    if (!this.isRunning) return;
+    this.#log?.write(
+      "WARNING",
+      "disconnecting the clients of the old process, which uses other servers",
+    );
+    this.send({ kind: "stop", mode: "fast" });
+  }
+
   /** From now on this process accepts clients, and the old one does not. */
   takeOver(): void {
     this.#accept();
     this.send({ kind: "started" });
-    this.send({ kind: "reload" }); // the configuration may have new servers
+    if (this.#writesElsewhere) this.disconnectClients();
+    else this.send({ kind: "reload" }); // the configuration may have new servers
   }
 
   /** Startup failed, so the old process continues. */
@@ -273,6 +304,15 @@ export class Predecessor {
 function statusKind(state: ClusterState): "servers" | "primary_lost" | undefined {
   if (state.ongoing === undefined || !hasPrimary(state)) return "servers";
   return state.lostPrimary === undefined ? undefined : "primary_lost";
+}
+
+/** The address in pgpool_primary. `LastPrimary` reports an unusable file. */
+function recordedServer(store: StatusStore | undefined): string | undefined {
+  try {
+    return parsePrimaryRecord(new TextDecoder().decode(store?.read())).server;
+  } catch {
+    return undefined;
+  }
 }
 
 const unsupportedRelease =

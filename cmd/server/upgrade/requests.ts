@@ -10,6 +10,7 @@ import { lstatSync, readFileSync, writeFileSync } from "node:fs";
 import { getuid } from "node:process";
 import { z } from "zod";
 import type { Log } from "../../../core/base/ports.ts";
+import { writeNodes } from "../../../core/config/server_move.ts";
 import { ConsoleError } from "../../../core/reports/console/command.ts";
 import type { SharedSocket } from "../../../proxy/transport/conn.ts";
 import type { WatchdogHandover } from "../../../watchdog/host/host_side.ts";
@@ -181,6 +182,7 @@ export class UpgradeRequests {
       sockets: sockets.map(({ name }, i) => ({ name, descriptor: FIRST_DESCRIPTOR + 1 + i })),
       disabled: clients.local.gate.named,
       blocks: this.#server.blocks.all,
+      writeNodes: writeNodes(cluster.state),
     };
     log.write("LOG", `starting ${file} to take over from this process`);
     const child = spawn(file, [...args, ...process.argv.slice(2)], {

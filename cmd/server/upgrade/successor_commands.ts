@@ -57,7 +57,7 @@ export class SuccessorCommands {
         clients.propagate(message, "newer");
         return;
       case "reload":
-        process.reload();
+        void process.reload();
         return;
       case "stop":
         process.stop(message.mode);

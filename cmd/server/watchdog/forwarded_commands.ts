@@ -7,7 +7,7 @@ import type {
   ClusterDecision,
   RequestDetails,
 } from "../../../core/failover/transitions/control.ts";
-import type { ControlPlane } from "../../../proxy/failover/control_plane.ts";
+import type { CurrentControlPlane } from "../../../proxy/failover/current_control_plane.ts";
 import { COMMAND_RESULT, resultArguments } from "../../../watchdog/election/ipc_requests.ts";
 import {
   type Call,
@@ -43,7 +43,7 @@ export class ForwardedCommands {
   }
 
   /** On the leader: executes what the cluster has agreed on, and reports the result of an admin command. */
-  async execute(cluster: ControlPlane, call: Call): Promise<void> {
+  async execute(cluster: CurrentControlPlane, call: Call): Promise<void> {
     const isCommand = (call.flags & REQUEST_FLAGS.operator) !== 0;
     const runs = requestsOf(call.name, call.nodes, call.flags).map((request) =>
       // Only an operator's attach overrides the refusal of a restored primary.
@@ -70,7 +70,7 @@ export class ForwardedCommands {
    * their refusal shows only as a timeout.
    */
   async awaitLeader(
-    cluster: ControlPlane,
+    cluster: CurrentControlPlane,
     call: Call,
     details: RequestDetails,
     oldPrimary: NodeId | undefined,

@@ -2,7 +2,7 @@
 import { setTimeout as delay } from "node:timers/promises";
 import type { Log } from "../../../core/base/ports.ts";
 import { type ClusterState, STATUS_NUMBERS } from "../../../core/base/state.ts";
-import type { ControlPlane } from "../../../proxy/failover/control_plane.ts";
+import type { CurrentControlPlane } from "../../../proxy/failover/current_control_plane.ts";
 import { observerSyncRequest } from "../../../watchdog/election/observation.ts";
 import {
   type RemoteFailover,
@@ -26,7 +26,7 @@ type LeaderSyncDeps = {
   log(message: string): void;
   service(): ClusterService;
   /** Undefined before the server has started. */
-  cluster(): ControlPlane | undefined;
+  cluster(): CurrentControlPlane | undefined;
   /** Whether this pgpool is the leader and has the quorum for a failover. */
   isLeader(): boolean;
   isStopped(): boolean;
@@ -166,7 +166,7 @@ export class LeaderSync {
     this.#timer = setTimeout(() => this.sync(), RETRY_MS).unref();
   }
 
-  async #resumeFailover(cluster: ControlPlane, isLeader: boolean): Promise<void> {
+  async #resumeFailover(cluster: CurrentControlPlane, isLeader: boolean): Promise<void> {
     const before = this.#failover;
     const request = before && requestAfterLeaderLoss(before, isLeader, performance.now());
     if (before === undefined || request === undefined) return;

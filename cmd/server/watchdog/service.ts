@@ -19,7 +19,7 @@ import type {
 } from "../../../core/failover/transitions/control.ts";
 import type { FailoverRequest } from "../../../core/failover/transitions/failover_request.ts";
 import type { ClientService } from "../../../proxy/engine/client_service.ts";
-import type { ControlPlane } from "../../../proxy/failover/control_plane.ts";
+import type { CurrentControlPlane } from "../../../proxy/failover/current_control_plane.ts";
 import { attachAfterQuorum } from "../../../watchdog/election/backends.ts";
 import { requesterAction } from "../../../watchdog/election/consensus.ts";
 import type { Notice, WatchdogRules } from "../../../watchdog/election/node.ts";
@@ -74,7 +74,7 @@ export type WatchdogOptions = LifeCheckOptions & {
 /** Server components that are created after the watchdog. */
 export type WatchdogServerDeps = {
   readonly clients: ClientService;
-  readonly cluster: ControlPlane;
+  readonly cluster: CurrentControlPlane;
   readonly process: ProcessControl;
   /** Stops the server, because this node can no longer be a member of the cluster. */
   readonly giveUp: () => void;
@@ -216,7 +216,7 @@ export class Watchdog implements WatchdogPeers {
       failover: (call) => this.#server && void this.#forwarded.execute(this.#server.cluster, call),
       commandResult: (request, refusal) => this.#forwarded.onResult(request, refusal),
       stopPgpool: (mode) => this.#server?.process.stop(mode),
-      reload: () => this.#server?.process.reload(),
+      reload: () => void this.#server?.process.reload(),
       rotateLog: () => void this.#server?.process.rotateLog(),
       enterRecovery: () => this.#recovery.enter(),
       leaveRecovery: () => void this.#recovery.leave(),
@@ -475,7 +475,7 @@ export class Watchdog implements WatchdogPeers {
    * A backend that is still unreachable then fails its health check, which starts a new vote. Built-in
    * promotion votes at once instead, because it probes the primary again before replacing it.
    */
-  async #endQuarantines(cluster: ControlPlane): Promise<void> {
+  async #endQuarantines(cluster: CurrentControlPlane): Promise<void> {
     // An earlier leader may have detached the backend.
     await this.#leaderSync.idle();
     if (!this.#service.isConfirmedLeader) return;

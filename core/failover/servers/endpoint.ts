@@ -107,6 +107,11 @@ export class Endpoint {
     return hasRetired;
   }
 
+  /** Called when the node gets another address. */
+  retireAll(now: number): void {
+    for (const server of this.#servers.values()) server.retiredAt ??= now;
+  }
+
   /** Retires the servers of other clusters. Returns true if there were any. */
   retireForeign(systemIdentifier: string, now: number): boolean {
     const foreign = [...this.#servers.values()].filter(

@@ -52,8 +52,4 @@ export class ForeignServers {
     }
     return true;
   }
-
-  clear(): void {
-    this.#pairs.clear();
-  }
 }

@@ -382,7 +382,7 @@ export class StreamingCheck {
   readonly #detached: DetachedNodes;
   readonly #replay: ReplayMonitor;
   readonly #foreign: ForeignServers;
-  /** A node was attached since the last round, and may be foreign. */
+  /** A node was attached or replaced since the last round, and may be foreign. */
   #hasUncheckedNode = false;
 
   constructor(ports: StreamingCheckPorts) {
@@ -489,12 +489,11 @@ export class StreamingCheck {
     if (this.#ports.controller.state.primary === undefined) this.#allowedByOperator.add(node);
   }
 
-  /** The new server may have another system identifier or an older timeline. */
+  /** Called when a reload gives a standby another address, or removes it. */
   onServerReplaced(node: NodeId): void {
     for (const known of [this.#lineages, this.#timelines, this.#failures, this.#warned])
       known.delete(node);
-    this.#ports.lastPrimary.discard();
-    this.checkNow();
+    this.#hasUncheckedNode = true;
   }
 
   /** For a node that has just answered as a primary. */

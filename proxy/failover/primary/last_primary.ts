@@ -36,6 +36,7 @@ export class LastPrimary {
   #isFromFile = false;
   #saved: PrimaryRecord | undefined;
   #savedAt = 0;
+  #isClosed = false;
   #lastWarning: string | undefined;
 
   constructor(ports: LastPrimaryPorts) {
@@ -116,6 +117,11 @@ export class LastPrimary {
     if (isDue || !differsOnlyInPosition(record, this.#saved)) this.#save();
   }
 
+  /** From now on, the file belongs to another cluster's primary. */
+  close(): void {
+    this.#isClosed = true;
+  }
+
   /** Saves a position that `update` has deferred. */
   flush(): void {
     if (this.#record?.lsn !== this.#saved?.lsn) this.#save();
@@ -132,7 +138,7 @@ export class LastPrimary {
   /** After a failure, the next `update` retries. */
   #save(): void {
     const { store, log, clock } = this.#ports;
-    if (store === undefined) return;
+    if (store === undefined || this.#isClosed) return;
     try {
       if (this.#record === undefined) store.remove();
       else store.write(formatPrimaryRecord(this.#record));

@@ -41,11 +41,6 @@ export class StatsReaders {
     this.#refreshedAt = this.#ports.clock();
   }
 
-  clear(): void {
-    this.#users = new Set();
-    this.#refreshedAt = Number.NEGATIVE_INFINITY;
-  }
-
   /** Whether the user was a member at the last query. */
   includes(user: string): boolean {
     if (this.#ports.clock() - this.#refreshedAt > CACHE_TTL_MS) void this.refresh();

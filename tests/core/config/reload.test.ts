@@ -119,18 +119,41 @@ describe("a reload of backends", () => {
   const moved = "backend_hostname0 = 'x' backend_port0 = 1111 backend_weight0 = 1";
   const second = "\nbackend_hostname1 = 'b' backend_port1 = 5433";
 
-  test("changes the address of the only server, unless it also adds one", () => {
+  const replicated = "backend_clustering_mode = native_replication\n";
+
+  test("changes the address of the only server, in native replication unless it also adds one", () => {
     const { config, messages } = reload(one, moved);
     expect(config.backends[0]).toMatchObject({ hostname: "x", port: 1111 });
     expect(messages).toEqual([]);
-    expect(reload(one, moved + second).config.backends[0]?.hostname).toBe("a");
+    expect(reload(replicated + one, replicated + moved).config.backends[0]?.hostname).toBe("x");
+    expect(reload(replicated + one, replicated + moved + second).config.backends[0]?.hostname).toBe(
+      "a",
+    );
   });
 
-  test("never moves one of several nodes, and lists changes that need a restart", () => {
-    const { config, messages, changed } = reload(one + second, moved + second);
+  test("gives one of several nodes another address and data directory", () => {
+    const { config, unapplied } = reload(
+      one + second,
+      `backend_data_directory0 = '/d' ${moved}${second}`,
+    );
+    expect(config.backends[0]).toMatchObject({ hostname: "x", port: 1111, data_directory: "/d" });
+    expect(unapplied).toEqual([]);
+  });
+
+  test("removes a node with its settings", () => {
+    const { config, messages, settings } = reload(`${one}${second} backend_weight1 = 2`, one);
+    expect(config.backends).toMatchObject([{ hostname: "a", weightFraction: 1 }]);
+    expect([messages, settings.has("backend_weight1")]).toEqual([[], false]);
+  });
+
+  test("never moves one of several replicas, and lists changes that need a restart", () => {
+    const { config, messages, changed } = reload(
+      replicated + one + second,
+      replicated + moved + second,
+    );
     expect(config.backends[0]).toMatchObject({ hostname: "a", port: 5432 });
     expect(changed).toEqual([]);
-    expect(messages).toEqual(
+    expect(messages.slice(1)).toEqual(
       ["backend_hostname0", "backend_port0"].map((name) => ({
         severity: "LOG",
         message: `parameter "${name}" cannot be changed without restarting the server`,
@@ -157,11 +180,11 @@ describe("a reload of backends", () => {
     ]);
   });
 
-  test("removes no node, and says that it stays", () => {
+  test("removes no replica, and says that it stays", () => {
     const two = `${one}\nbackend_hostname1 = 'b' backend_port1 = 5433 backend_weight1 = 2`;
-    const { config, messages } = reload(two, one);
+    const { config, messages } = reload(replicated + two, replicated + one);
     expect(config.backends[1]).toMatchObject({ hostname: "b", port: 5433, weight: 2 });
-    expect(messages).toEqual([
+    expect(messages.slice(1)).toEqual([
       {
         severity: "WARNING",
         message: "backend 1 is no longer in the configuration file, but stays until a restart",

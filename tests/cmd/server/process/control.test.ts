@@ -24,7 +24,7 @@ function fixture() {
       return emptied;
     },
     terminateClients: () => void did.push("ended"),
-    reload: () => {
+    reload: async () => {
       throw new Error("no such file");
     },
     rotateLog: () => false,
@@ -91,7 +91,7 @@ describe("a stop", () => {
       refuseClients: () => Promise.reject(new Error("stuck")),
       untilEmpty: () => Promise.resolve(),
       terminateClients: () => undefined,
-      reload: () => undefined,
+      reload: async () => {},
       rotateLog: () => true,
     });
     broken.stop("fast");
@@ -100,8 +100,8 @@ describe("a stop", () => {
   });
 });
 
-test("a failed reload logs a warning and is reported to the requester", () => {
+test("a failed reload logs a warning and is reported to the requester", async () => {
   const { control, output } = fixture();
-  expect(control.reload()?.message).toBe("no such file");
+  expect((await control.reload())?.message).toBe("no such file");
   expect(output).toEqual(["WARNING reload failed (no such file)"]);
 });

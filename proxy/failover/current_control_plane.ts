@@ -1,0 +1,119 @@
+/**
+ * The control plane of the cluster in use. When a reload moves the cluster, a new one replaces it, so
+ * that no record, pending probe or failover of the old servers can affect the new ones.
+ */
+
+import { type ClusterState, hasPrimary, type NodeId } from "../../core/base/state.ts";
+import { formatSynchronousRecord } from "../../core/failover/synchronous/synchronous_record.ts";
+import type { ClusterControl } from "../../core/failover/transitions/control.ts";
+import { reasonOf } from "../server/connection.ts";
+import type { EngineControl } from "../server/engine_control.ts";
+import type { MonitorConnections } from "../server/monitor_connections.ts";
+import { ControlPlane, type ControlPlaneOptions } from "./control_plane.ts";
+import type { Subscriber } from "./controller.ts";
+import type { LockMonitor } from "./health/lock_monitor.ts";
+
+type Method = {
+  [Name in keyof ControlPlane]: ControlPlane[Name] extends (...args: never[]) => unknown
+    ? Name
+    : never;
+}[keyof ControlPlane];
+
+export class CurrentControlPlane implements ClusterControl, EngineControl {
+  readonly #options: ControlPlaneOptions;
+  readonly #subscribers: Subscriber[] = [];
+  #current: ControlPlane;
+
+  constructor(options: ControlPlaneOptions) {
+    this.#options = options;
+    this.#current = this.#create();
+  }
+
+  get state(): ClusterState {
+    return this.#current.state;
+  }
+
+  get isFailingOver(): boolean {
+    return this.#current.isFailingOver;
+  }
+
+  readonly locks: Pick<LockMonitor, "check" | "tick"> = {
+    check: () => this.#current.locks.check(),
+    tick: (stallMs) => this.#current.locks.tick(stallMs),
+  };
+
+  readonly monitorConnections: Pick<MonitorConnections, "query"> = {
+    query: (node, limit, run) => this.#current.monitorConnections.query(node, limit, run),
+  };
+
+  readonly loadStatus = this.#delegate("loadStatus");
+  readonly start = this.#delegate("start");
+  readonly finishSwitchover = this.#delegate("finishSwitchover");
+  readonly observe = this.#delegate("observe");
+  readonly stop = this.#delegate("stop");
+  readonly reconfigured = this.#delegate("reconfigured");
+  readonly removeNode = this.#delegate("removeNode");
+  readonly onTopology = this.#delegate("onTopology");
+  readonly excludeFromLoadBalancing = this.#delegate("excludeFromLoadBalancing");
+  readonly setMayHaveDiverged = this.#delegate("setMayHaveDiverged");
+  readonly healthOf = this.#delegate("healthOf");
+  readonly readsAllStats = this.#delegate("readsAllStats");
+  readonly connected = this.#delegate("connected");
+  readonly checkPrimary = this.#delegate("checkPrimary");
+  readonly suspect = this.#delegate("suspect");
+  readonly disagreed = this.#delegate("disagreed");
+  readonly lost = this.#delegate("lost");
+  readonly execute = this.#delegate("execute");
+  readonly revote = this.#delegate("revote");
+  readonly detachNode = this.#delegate("detachNode");
+  readonly attachNode = this.#delegate("attachNode");
+  readonly promoteNode = this.#delegate("promoteNode");
+  readonly lockTransitions = this.#delegate("lockTransitions");
+
+  /** Called with every subsequent snapshot, also after a move. */
+  subscribe(subscriber: Subscriber): void {
+    this.#subscribers.push(subscriber);
+  }
+
+  /**
+   * Starts over with the servers of the new configuration, all attached. `moveClients` gets their
+   * state first, since the probes use the addresses and TLS settings of the clients' engine.
+   */
+  move(writer: NodeId, moveClients: (state: ClusterState) => void): void {
+    this.#current.retire();
+    const next = this.#create();
+    next.loadStatus(true);
+    const primary = hasPrimary(next.state) ? writer : undefined;
+    const state = { ...next.state, primary };
+    this.#current = next;
+    moveClients(state);
+    for (const subscriber of this.#subscribers) subscriber(state, "a reload moved the cluster");
+    void next.startWith(primary);
+    void this.#discardSynchronousRecord();
+  }
+
+  /** The record would reject a primary with the same system identifier and an older timeline. */
+  async #discardSynchronousRecord(): Promise<void> {
+    const { deps, peers, synchronousStore, log } = this.#options;
+    if (deps.config().synchronous_mode === "off" || peers?.isLeader === false) return;
+    try {
+      await (await synchronousStore.read()).replace(formatSynchronousRecord(undefined));
+    } catch (error) {
+      log.write("LOG", "could not discard the synchronous record", { detail: reasonOf(error) });
+    }
+  }
+
+  #create(): ControlPlane {
+    const plane = new ControlPlane(this.#options);
+    plane.subscribe((state, cause) => {
+      if (plane !== this.#current) return;
+      for (const subscriber of this.#subscribers) subscriber(state, cause);
+    });
+    return plane;
+  }
+
+  #delegate<Name extends Method>(name: Name): ControlPlane[Name] {
+    const call = (...args: unknown[]) => Reflect.apply(this.#current[name], this.#current, args);
+    return call as ControlPlane[Name];
+  }
+}
