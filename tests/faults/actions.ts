@@ -74,7 +74,7 @@ export const pauseAroundTimeouts = ({ cluster, rng }: FaultContext): Promise<voi
 
 /** Gives pgpool the time for a change that would be unsafe. */
 export const pauseBeyondTimeouts = ({ cluster, rng }: FaultContext): Promise<void> =>
-  pause(cluster.detectionMs + 2000 + rng(4000));
+  pause(1.5 * cluster.detectionMs + rng(4000));
 
 /** Stops the process and its children with SIGSTOP. The kernel still accepts their connections. */
 export async function whilePaused(
