@@ -2,9 +2,13 @@
 
 import { ConfigError } from "../../core/base/errors.ts";
 import type { ClusterState, NodeId } from "../../core/base/state.ts";
+import type { Loaded } from "../../core/config/load.ts";
+import type { Config } from "../../core/config/schema.ts";
 import { serverOf } from "../../core/failover/primary/primary_record.ts";
 import { surveyServers } from "../../proxy/failover/servers/survey.ts";
 import type { ProbeDeps } from "../../proxy/server/connection.ts";
+import { reasonOf } from "../../proxy/server/connection.ts";
+import { discoverServers } from "./member_source.ts";
 import type { Pauses } from "./pause/pauses.ts";
 
 const NOT_MOVED = "cannot move the cluster to the new server addresses";
@@ -31,6 +35,20 @@ export function requireMovable({ pauses, cluster, recovery }: MoveState): void {
   }
   const running = recovery.isRunning ? "online recovery" : cluster.state.ongoing;
   if (running !== undefined) throw new ConfigError(`${NOT_MOVED}: ${running} is in progress`);
+}
+
+/** Adds the servers of `cluster_source`. @throws ConfigError if it does not respond */
+export async function withNewServers(
+  loaded: Loaded,
+  pathOf: (name: string) => string,
+): Promise<Config> {
+  try {
+    return await discoverServers(loaded, pathOf);
+  } catch (error) {
+    throw new ConfigError(NOT_MOVED, {
+      detail: `Could not query cluster_source: ${reasonOf(error)}.`,
+    });
+  }
 }
 
 /** @throws ConfigError unless all servers respond, and form one cluster */

@@ -19,25 +19,33 @@ export type DiscoveryDeps = {
   readonly log: Log;
 };
 
-/** Undefined for a static server list. */
-export function membersOf({ config, pathOf, workDir, log }: DiscoveryDeps): Members | undefined {
-  const { cluster_source, backends } = config();
+/** Undefined for a static server list. `backends` have their node IDs from the start. */
+export function membersOf(
+  { config, pathOf, workDir, log }: DiscoveryDeps,
+  backends = config().backends,
+): Members | undefined {
+  const { cluster_source } = config();
   if (cluster_source === "static") return undefined;
   return new Members({
     source:
       cluster_source === "dns"
         ? dnsSource(config)
         : patroniSource(config, watchPatroniTls(config, new TlsWatcher(pathOf), log)),
-    sources: () => {
-      const { dns_name, patroni_endpoints } = config();
-      return cluster_source === "dns" ? [dns_name] : patroni_endpoints;
-    },
+    sources: () => sourcesOf(config()),
     store: statusStore(`${workDir}/pgpool_members`),
     configured: configuredSlots(backends),
     log,
     clock: Date.now,
   });
 }
+
+const sourcesOf = ({ cluster_source, dns_name, patroni_endpoints }: Config): readonly string[] =>
+  cluster_source === "dns" ? [dns_name] : patroni_endpoints;
+
+/** Whether the servers are now discovered through another name, or entirely other endpoints. */
+export const hasNewSource = (before: Config, after: Config): boolean =>
+  after.cluster_source !== "static" &&
+  !sourcesOf(after).some((each) => sourcesOf(before).includes(each));
 
 /**
  * Returns the configuration with the discovered servers. Rejects if the source does not respond.

@@ -48,11 +48,11 @@ import type { PreloadedTls } from "./auth/preloaded_tls.ts";
 import type { UrlFile } from "./auth/url_file.ts";
 import { BlockList } from "./block_list.ts";
 import { type ClientServiceDeps, createClientService } from "./client_service.ts";
-import { findNewPrimary, requireMovable } from "./cluster_move.ts";
+import { findNewPrimary, requireMovable, withNewServers } from "./cluster_move.ts";
 import { ControlService } from "./control_service.ts";
 import { HttpService } from "./http_service.ts";
 import { loadParser } from "./load_parser.ts";
-import { membersOf, waitForServers } from "./member_source.ts";
+import { hasNewSource, membersOf, waitForServers } from "./member_source.ts";
 import { Pauses } from "./pause/pauses.ts";
 import { createPeerService } from "./pause/peer_service.ts";
 import { createPcpServices, openPcpSockets, type PcpServiceDeps, servePcp } from "./pcp_service.ts";
@@ -279,12 +279,7 @@ class Server {
     const transport = withDnsCache(resources.transport, log);
     const tls = this.#auth.tlsFiles(log);
     if (predecessor === undefined) await http.open(tls?.frontendTls);
-    this.#members = membersOf({
-      config: () => this.#loaded.config,
-      pathOf: (name) => this.#path(name),
-      workDir: this.#workDir,
-      log,
-    });
+    this.#members = this.#createMembers(log);
     const reread = () => {
       this.#loaded = this.#reread(log);
     };
@@ -601,15 +596,7 @@ class Server {
         await sockets.open();
         await cluster.start();
         predecessor?.requirePrimary(cluster);
-        this.#members?.watch({
-          changed: () => {
-            cluster.reconfigured("cluster_source changed the members");
-            clients.reconfigure(this.#config, engine.login, engine.backendDeps);
-          },
-          leave: (node) => cluster.removeNode(node),
-          onTopology: (leader, lags) => cluster.onTopology(leader, lags),
-          exclude: (node, isExcluded) => cluster.excludeFromLoadBalancing(node, isExcluded),
-        });
+        this.#watchMembers(components);
         watchdog?.onPrimarySearchDone();
       }
       if (!control.stopping) await clients.start();
@@ -653,6 +640,26 @@ class Server {
       await clients.close();
     }
     pcp.close();
+  }
+
+  #createMembers(log: Log, backends?: Config["backends"]): Members | undefined {
+    const pathOf = (name: string) => this.#path(name);
+    return membersOf(
+      { config: () => this.#loaded.config, pathOf, workDir: this.#workDir, log },
+      backends,
+    );
+  }
+
+  #watchMembers({ cluster, clients, engine }: ProxyComponents): void {
+    this.#members?.watch({
+      changed: () => {
+        cluster.reconfigured("cluster_source changed the members");
+        clients.reconfigure(this.#config, engine.login, engine.backendDeps);
+      },
+      leave: (node) => cluster.removeNode(node),
+      onTopology: (leader, lags) => cluster.onTopology(leader, lags),
+      exclude: (node, isExcluded) => cluster.excludeFromLoadBalancing(node, isExcluded),
+    });
   }
 
   #stopChecks(cluster: CurrentControlPlane): void {
@@ -754,20 +761,24 @@ class Server {
     const { cluster, engine, recovery } = proxy;
     const { predecessor } = this.#options;
     const next = this.#reread(log, cluster.state);
-    const isMove = movesCluster(writeNodes(cluster.state), next.config);
+    // Without a pause, a new source only reports other members of the same cluster.
+    const isMove =
+      movesCluster(writeNodes(cluster.state), next.config) ||
+      (pauses.isComplete && hasNewSource(this.#config, next.config));
     const only = onlyServerOf(this.#config) && onlyServerOf(next.config);
     // One server moves as in PgBouncer: without a pause, and even if the new one is down.
     if (!isMove || only !== undefined) {
-      this.#apply(log, proxy, next, isMove ? only?.id : undefined);
+      this.#apply(log, proxy, next, isMove && only ? { primary: only.id } : undefined);
       predecessor?.send({ kind: "reload" });
       return;
     }
     requireMovable({ pauses, cluster, recovery });
-    const primary = await this.#findNewPrimary(next, engine.backendDeps.transport);
+    const config = await withNewServers(next, (name) => this.#path(name));
+    const primary = await this.#findNewPrimary({ ...next, config }, engine.backendDeps.transport);
     requireMovable({ pauses, cluster, recovery }); // the pause may have expired meanwhile
     if (control.stopping) throw new ConfigError("cannot move the cluster during a shutdown");
+    this.#apply(log, proxy, next, { primary, discovered: config.backends });
     predecessor?.disconnectClients();
-    this.#apply(log, proxy, next, primary);
   }
 
   /** The new servers may need other passwords and certificates, which must not apply yet. */
@@ -794,40 +805,41 @@ class Server {
     }
   }
 
-  /** `newPrimary` is set if the configuration moves the cluster. */
-  #apply(
-    log: Log,
-    { engine, clients, cluster }: ProxyComponents,
-    next: LoadedInput,
-    newPrimary?: NodeId,
-  ): void {
+  #apply(log: Log, proxy: ProxyComponents, next: LoadedInput, move?: Move): void {
+    const { engine, clients, cluster } = proxy;
     const { transport } = engine.backendDeps;
-    const before = this.#loaded;
+    const [loaded, members] = [this.#loaded, this.#members];
     this.#loaded = next;
     let login: LoginDeps;
     let backendDeps: BackendDeps;
     try {
+      if (move !== undefined) this.#members = this.#createMembers(log, move.discovered);
       clients.checkReload?.(this.#config);
       const { tls, hba } = this.#auth.reloadFiles(log);
       login = this.#auth.login(transport, tls, hba);
       backendDeps = this.#auth.backend(transport, tls, log);
     } catch (error) {
-      this.#loaded = before; // a reload is atomic
+      [this.#loaded, this.#members] = [loaded, members]; // a reload is atomic
       throw error;
     }
     this.#auth.reloadSecrets(log);
     const reconfigure = (moved?: ClusterState) =>
       clients.reconfigure(this.#config, login, backendDeps, moved);
-    if (newPrimary === undefined) {
+    if (move === undefined) {
       cluster.reconfigured();
       reconfigure();
       return;
     }
-    const address = serverOf(nodeAddress(this.#config, newPrimary));
-    log.write("LOG", `moving the cluster: writes go to node ${newPrimary} (${address})`);
-    cluster.move(newPrimary, reconfigure);
+    const address = serverOf(nodeAddress(this.#config, move.primary));
+    log.write("LOG", `moving the cluster: writes go to node ${move.primary} (${address})`);
+    members?.stop();
+    cluster.move(move.primary, reconfigure);
+    this.#watchMembers(proxy);
   }
 }
+
+/** The servers that a reload moves the cluster to. */
+type Move = { readonly primary: NodeId; readonly discovered?: Config["backends"] };
 
 /** Opened before the other components are created. */
 type Resources = {

@@ -17,12 +17,12 @@ import {
 } from "../../core/base/state.ts";
 import { clampDelay } from "../../core/base/timer.ts";
 import { isFailoverExternal } from "../../core/config/external_failover.ts";
-import { serverOf } from "../../core/failover/primary/primary_record.ts";
 import type { Config } from "../../core/config/schema.ts";
 import { isUsed } from "../../core/config/schema.ts";
 import { hasMoved } from "../../core/config/server_move.ts";
 import type { HealthInput, NodeHealth } from "../../core/failover/health/health.ts";
 import type { PrimaryChange } from "../../core/failover/primary/primary_change.ts";
+import { serverOf } from "../../core/failover/primary/primary_record.ts";
 import { promotesInternally } from "../../core/failover/promotion/promotion_limits.ts";
 import {
   hasBuiltinSwitchover,
@@ -454,10 +454,13 @@ export class ControlPlane implements ClusterControl, EngineControl {
     this.stop();
   }
 
-  /** Like `start`, after a reload has moved the cluster to servers whose primary is known. */
-  async startWith(primary: NodeId | undefined): Promise<void> {
+  /** Precedes `start`, if a reload has already found the primary. */
+  setPrimary(primary: NodeId | undefined): void {
     this.#controller.setPrimary(primary);
-    await this.start();
+  }
+
+  /** Runs the streaming replication check. */
+  checkNow(): void {
     this.#streaming.checkNow();
   }
 

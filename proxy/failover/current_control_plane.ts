@@ -23,6 +23,7 @@ export class CurrentControlPlane implements ClusterControl, EngineControl {
   readonly #options: ControlPlaneOptions;
   readonly #subscribers: Subscriber[] = [];
   #current: ControlPlane;
+  #isStarted = false;
 
   constructor(options: ControlPlaneOptions) {
     this.#options = options;
@@ -47,7 +48,7 @@ export class CurrentControlPlane implements ClusterControl, EngineControl {
   };
 
   readonly loadStatus = this.#delegate("loadStatus");
-  readonly start = this.#delegate("start");
+
   readonly finishSwitchover = this.#delegate("finishSwitchover");
   readonly observe = this.#delegate("observe");
   readonly stop = this.#delegate("stop");
@@ -70,6 +71,11 @@ export class CurrentControlPlane implements ClusterControl, EngineControl {
   readonly promoteNode = this.#delegate("promoteNode");
   readonly lockTransitions = this.#delegate("lockTransitions");
 
+  start(): Promise<void> {
+    this.#isStarted = true;
+    return this.#current.start();
+  }
+
   /** Called with every subsequent snapshot, also after a move. */
   subscribe(subscriber: Subscriber): void {
     this.#subscribers.push(subscriber);
@@ -88,7 +94,8 @@ export class CurrentControlPlane implements ClusterControl, EngineControl {
     this.#current = next;
     moveClients(state);
     for (const subscriber of this.#subscribers) subscriber(state, "a reload moved the cluster");
-    void next.startWith(primary);
+    next.setPrimary(primary);
+    if (this.#isStarted) void next.start().then(() => next.checkNow());
     void this.#discardSynchronousRecord();
   }
 

@@ -3,7 +3,9 @@
  */
 
 import { expect } from "bun:test";
+import { readFileSync } from "node:fs";
 import { connect, createServer } from "node:net";
+import { join } from "node:path";
 import { dnsServer } from "../harness/dns_server.ts";
 import {
   eventually,
@@ -111,8 +113,8 @@ pgTest(
         (nodes) => nodes.includes("1 standby down"),
       );
       // The transaction that began there ends as it would have, and until then the server is waited for.
-      await client.rows("CREATE TABLE begun (a int)");
       expect(pgpool.log()).not.toMatch(/shutdown host 127\.0\.7\.2/);
+      await client.rows("CREATE TABLE begun (a int)");
       await client.rows("COMMIT");
       await untilNodes(pgpool, "0 primary up, 2 standby up");
       expect(await client.rows(portSql)).not.toEqual([{ port: `${one.port}` }]);
@@ -128,3 +130,40 @@ pgTest(
   },
   60_000,
 );
+
+pgTest("during a pause, another name moves the cluster", async () => {
+  await using scope = new Scope();
+  const [blue, green] = await Promise.all([Postgres.create(scope), Postgres.create(scope)]);
+  const port = await freePort();
+  const servers = [blue, await green.createStandby(), green];
+  for (const [i, server] of servers.entries()) await lead(scope, `127.0.7.${i + 1}`, port, server);
+  const blueNames = await dnsServer(() => ["127.0.7.1"]);
+  const greenNames = await dnsServer(() => ["127.0.7.2", "127.0.7.3"]);
+  for (const names of [blueNames, greenNames]) scope.defer(() => names.close());
+  const pgpool = await Pgpool.create(scope, {
+    backends: [],
+    config: {
+      ...{ cluster_source: "dns", dns_name: "blue.test", dns_server: blueNames.address },
+      ...{ dns_port: port, pool_mode: "transaction", admin_users: superuser },
+    },
+    hba: ["host all all all trust"],
+  });
+  await pgpool.untilServing();
+  const login = async (database: string) => {
+    const client = await RawClient.login(pgpool.tcp, { user: superuser, database });
+    scope.defer(() => client.destroy());
+    return client;
+  };
+  const [client, operator] = [await login("test"), await login("pgpool")];
+
+  await operator.rows("PAUSE");
+  pgpool.writeFiles({ dns_name: "green.test", dns_server: greenNames.address });
+  await operator.rows("RELOAD");
+  await operator.rows("RESUME");
+  await client.rows("CREATE TABLE moved ()");
+  expect(await green.value("SELECT to_regclass('moved')")).toBe("moved");
+  await eventually(() =>
+    readFileSync(join(pgpool.dir, "pgpool_members"), "utf8").includes("green.test"),
+  );
+  expect(await nodesOf(pgpool)).toBe("0 standby up, 1 primary up");
+});
