@@ -31,8 +31,14 @@ export async function queryConninfo(backend: Backend): Promise<Conninfo | undefi
   return conninfo;
 }
 
-export const setConninfo = (backend: Backend, conninfo: Conninfo): Promise<void> =>
-  alterSystem(backend, "primary_conninfo", formatConninfo(conninfo));
+/** Monitoring roles can read pg_stat_statements, which would show the password. */
+const UNTRACKED_SQL = `SELECT pg_catalog.set_config(name, 'off', false) FROM pg_catalog.pg_settings
+  WHERE name = 'pg_stat_statements.track_utility' AND pg_catalog.current_setting('is_superuser')::bool`;
+
+export async function setConninfo(backend: Backend, conninfo: Conninfo): Promise<void> {
+  if (conninfo.has("password")) await queryRows(backend, UNTRACKED_SQL);
+  await alterSystem(backend, "primary_conninfo", formatConninfo(conninfo));
+}
 
 /** Changes a setting, reloads the configuration and waits for the new value. */
 export async function alterSystem(backend: Backend, name: string, value: string): Promise<void> {
