@@ -5,6 +5,7 @@ import type { ClusterState, NodeId } from "../../core/base/state.ts";
 import type { Loaded } from "../../core/config/load.ts";
 import type { Config } from "../../core/config/schema.ts";
 import { serverOf } from "../../core/failover/primary/primary_record.ts";
+import type { NodeProbe } from "../../proxy/failover/health/probes.ts";
 import { surveyServers } from "../../proxy/failover/servers/survey.ts";
 import type { ProbeDeps } from "../../proxy/server/connection.ts";
 import { reasonOf } from "../../proxy/server/connection.ts";
@@ -52,7 +53,7 @@ export async function withNewServers(
 }
 
 /** @throws ConfigError unless all servers respond, and form one cluster */
-export async function findNewPrimary(deps: ProbeDeps): Promise<NodeId> {
+export async function findNewPrimary(deps: ProbeDeps): Promise<NodeProbe> {
   const { primaries, foreign, failures } = await surveyServers(deps, new AbortController().signal);
   const nameOf = (node: NodeId) => `node ${node} (${serverOf(deps.addressOf(node))})`;
   const problems = [
@@ -70,7 +71,7 @@ export async function findNewPrimary(deps: ProbeDeps): Promise<NodeId> {
   else if (primary === undefined && failures.size === 0) problems.push("No server is a primary.");
   if (primary !== undefined && problems.length === 0) {
     const { backends } = deps.config();
-    return primaries.find(({ node }) => backends[node]?.flag.alwaysPrimary)?.node ?? primary.node;
+    return primaries.find(({ node }) => backends[node]?.flag.alwaysPrimary) ?? primary;
   }
   throw new ConfigError(NOT_MOVED, {
     detail: problems.join("\n"),

@@ -8,7 +8,13 @@ import { ConfigError, PgpoolError } from "../../core/base/errors.ts";
 import type { MemberTable } from "../../core/base/members.ts";
 import type { Log, LogSeverity } from "../../core/base/ports.ts";
 import type { NodeId } from "../../core/base/state.ts";
-import { type ClusterState, hasPrimary, isLive, primaryOrMain } from "../../core/base/state.ts";
+import {
+  type ClusterState,
+  hasPrimary,
+  isLive,
+  primaryOrMain,
+  settledPrimaryOrMain,
+} from "../../core/base/state.ts";
 import { compatibleVersion } from "../../core/base/version.ts";
 import { withDiscoveredServers } from "../../core/config/build.ts";
 import { clientUrl } from "../../core/config/from_urls.ts";
@@ -22,6 +28,7 @@ import { serverOf } from "../../core/failover/primary/primary_record.ts";
 import { resourceErrorOf } from "../../core/failover/servers/resource_errors.ts";
 import { createLog, type LogSettings, logSettingsOf, silentLog } from "../../core/log/log.ts";
 import { redactPasswords } from "../../core/log/redact.ts";
+import type { ReloadTarget } from "../../core/wire/peer_commands.ts";
 import { handleConsoleQuery } from "../../pcp/console.ts";
 import { AuthQuery } from "../../proxy/auth/auth_query.ts";
 import type { LoginDeps } from "../../proxy/auth/startup.ts";
@@ -30,6 +37,7 @@ import type { ClientService } from "../../proxy/engine/client_service.ts";
 import { Engine } from "../../proxy/engine/engine.ts";
 import { engineClock } from "../../proxy/engine/engine_clock.ts";
 import { CurrentControlPlane } from "../../proxy/failover/current_control_plane.ts";
+import type { NodeProbe } from "../../proxy/failover/health/probes.ts";
 import { fenceLogin } from "../../proxy/failover/health/probes.ts";
 import { OnlineRecovery } from "../../proxy/failover/recovery.ts";
 import type { Members } from "../../proxy/failover/servers/members.ts";
@@ -102,7 +110,7 @@ type ServeOptions = {
 };
 
 /** `input` changes with the URL file. */
-type LoadedInput = Loaded & { readonly input: ConfigInput };
+type LoadedInput = Loaded & { readonly input: ConfigInput; readonly unapplied?: readonly string[] };
 
 /** The exit code of Pgpool-II's processes after a FATAL error. */
 const FATAL_EXIT = 3;
@@ -329,6 +337,7 @@ class Server {
       config: () => this.#config,
       pauses,
       reload: (): Promise<void> => services.reload("local"),
+      previewReload: () => this.#previewReload(proxy, pauses),
       requireNewest: () => upgrades.requireNewest(),
       log,
     });
@@ -737,7 +746,7 @@ class Server {
     const source = configSource(this.#options.configFile, input, this.#loaded.converted);
     const reloaded = reloadConfig(this.#loaded, source, isDown);
     writeMessages(log, reloaded.messages);
-    this.#runtimeState.recordUnapplied(reloaded.unapplied);
+
     if (reloaded.refusal !== undefined) throw reloaded.refusal;
     return { ...reloaded, input };
   }
@@ -758,31 +767,55 @@ class Server {
     pauses: Pauses,
     control: ServerControl,
   ): Promise<void> {
-    const { cluster, engine, recovery } = proxy;
     const { predecessor } = this.#options;
-    const next = this.#reread(log, cluster.state);
+    const next = this.#reread(log, proxy.cluster.state);
+    const move = await this.#planMove(next, proxy, pauses);
+    const isPausedMove = move?.servers !== undefined;
+    if (isPausedMove && control.stopping)
+      throw new ConfigError("cannot move the cluster during a shutdown");
+    this.#apply(log, proxy, next, move);
+    this.#runtimeState.recordUnapplied(next.unapplied ?? []);
+    if (isPausedMove) predecessor?.disconnectClients();
+    else predecessor?.send({ kind: "reload" });
+  }
+
+  async #previewReload(proxy: ProxyComponents, pauses: Pauses): Promise<ReloadTarget | undefined> {
+    const { state } = proxy.cluster;
+    const next = this.#reread(silentLog, state);
+    const move = await this.#planMove(next, proxy, pauses);
+    if (move !== undefined) return { isMove: true, address: move.address, serverId: move.serverId };
+    const writer = state.nodes.find(({ id }) => id === settledPrimaryOrMain(state));
+    return writer && { isMove: false, address: serverOf(writer), serverId: writer.identity?.id };
+  }
+
+  /** Undefined if writes stay where they are. @throws ConfigError if the cluster cannot move */
+  async #planMove(
+    next: LoadedInput,
+    proxy: ProxyComponents,
+    pauses: Pauses,
+  ): Promise<Move | undefined> {
+    const { cluster, engine, recovery } = proxy;
     // Without a pause, a new source only reports other members of the same cluster.
     const isMove =
       movesCluster(writeNodes(cluster.state), next.config) ||
       (pauses.isComplete && hasNewSource(this.#config, next.config));
-    const only = onlyServerOf(this.#config) && onlyServerOf(next.config);
+    if (!isMove) return undefined;
     // One server moves as in PgBouncer: without a pause, and even if the new one is down.
-    if (!isMove || only !== undefined) {
-      this.#apply(log, proxy, next, isMove && only ? { primary: only.id } : undefined);
-      predecessor?.send({ kind: "reload" });
-      return;
-    }
+    const only = onlyServerOf(this.#config) && onlyServerOf(next.config);
+    if (only !== undefined) return { primary: only.id, address: serverOf(only) };
     requireMovable({ pauses, cluster, recovery });
     const config = await withNewServers(next, (name) => this.#path(name));
-    const primary = await this.#findNewPrimary({ ...next, config }, engine.backendDeps.transport);
+    const { node, identity } = await this.#findNewPrimary(
+      { ...next, config },
+      engine.backendDeps.transport,
+    );
     requireMovable({ pauses, cluster, recovery }); // the pause may have expired meanwhile
-    if (control.stopping) throw new ConfigError("cannot move the cluster during a shutdown");
-    this.#apply(log, proxy, next, { primary, discovered: config.backends });
-    predecessor?.disconnectClients();
+    const address = serverOf(nodeAddress(config, node));
+    return { primary: node, address, serverId: identity?.id, servers: config.backends };
   }
 
   /** The new servers may need other passwords and certificates, which must not apply yet. */
-  async #findNewPrimary(next: LoadedInput, transport: Transport): Promise<NodeId> {
+  async #findNewPrimary(next: LoadedInput, transport: Transport): Promise<NodeProbe> {
     const { config } = next;
     const log = silentLog; // `#apply` logs these messages
     const auth = this.#createAuth(
@@ -813,7 +846,7 @@ class Server {
     let login: LoginDeps;
     let backendDeps: BackendDeps;
     try {
-      if (move !== undefined) this.#members = this.#createMembers(log, move.discovered);
+      if (move !== undefined) this.#members = this.#createMembers(log, move.servers);
       clients.checkReload?.(this.#config);
       const { tls, hba } = this.#auth.reloadFiles(log);
       login = this.#auth.login(transport, tls, hba);
@@ -830,16 +863,22 @@ class Server {
       reconfigure();
       return;
     }
-    const address = serverOf(nodeAddress(this.#config, move.primary));
-    log.write("LOG", `moving the cluster: writes go to node ${move.primary} (${address})`);
+
+    log.write("LOG", `moving the cluster: writes go to node ${move.primary} (${move.address})`);
     members?.stop();
     cluster.move(move.primary, reconfigure);
     this.#watchMembers(proxy);
   }
 }
 
-/** The servers that a reload moves the cluster to. */
-type Move = { readonly primary: NodeId; readonly discovered?: Config["backends"] };
+/** Where a reload moves the cluster. */
+type Move = {
+  readonly primary: NodeId;
+  readonly address: string;
+  readonly serverId?: string | undefined;
+  /** Set if they were probed during a pause. */
+  readonly servers?: Config["backends"];
+};
 
 /** Opened before the other components are created. */
 type Resources = {

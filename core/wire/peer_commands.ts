@@ -36,10 +36,22 @@ export type PeerStep = z.infer<typeof stepSchema>;
 const requestSchema = z.object({ to: z.string(), step: stepSchema, signature: z.string() });
 export type StepRequest = z.infer<typeof requestSchema>;
 
+/** Where a pgpool would write after a reload. `serverId` is missing if it is unknown. */
+const targetSchema = z.object({
+  isMove: z.boolean(),
+  address: z.string(),
+  serverId: z.string().optional(),
+});
+export type ReloadTarget = z.infer<typeof targetSchema>;
+
 /** The response to `notify`. */
 const resultSchema = z.discriminatedUnion("kind", [
   /** `names` are those of the responder in each of its groups. */
-  z.object({ kind: z.literal(["done", "waiting"]), names: z.array(z.string()) }),
+  z.object({
+    kind: z.literal(["done", "waiting"]),
+    names: z.array(z.string()),
+    target: targetSchema.optional(),
+  }),
   z.object({ kind: z.literal("failed"), message: z.string(), detail: z.string().optional() }),
 ]);
 export type StepResult = z.infer<typeof resultSchema>;

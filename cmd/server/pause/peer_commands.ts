@@ -4,7 +4,7 @@ import { randomUUID } from "node:crypto";
 import { type NamedPeer, type PeerGroup, peerGroups } from "../../../core/config/peers.ts";
 import type { Config } from "../../../core/config/schema.ts";
 import { ConsoleError, type PeerCommand } from "../../../core/reports/console/command.ts";
-import type { PeerStep, StepResult } from "../../../core/wire/peer_commands.ts";
+import type { PeerStep, ReloadTarget, StepResult } from "../../../core/wire/peer_commands.ts";
 import type { PeerLinks } from "./peer_links.ts";
 
 type Deps = {
@@ -39,6 +39,7 @@ export class PeerCommands {
       return requireSuccess("RESUME", await Promise.all(outcomes), "Any others have resumed.");
     }
     requireSuccess(command.action.toUpperCase(), checks, "Nothing was changed.");
+    requireSameTarget(checks);
     const members = checks.map(({ member }) => member);
     await (command.action === "pause" ? pause(members, command, signal) : reload(members));
   }
@@ -133,10 +134,30 @@ async function pause(
 /** A timer may fire slightly before `performance.now()` reaches its time. */
 const TIMER_SLACK_MS = 20;
 
+/** If only some pgpools moved, two primaries would take writes. */
+function requireSameTarget(checks: readonly Outcome[]): void {
+  const targets = checks.flatMap(({ member, result }) =>
+    result.kind !== "failed" && result.target ? [{ ...result.target, label: member.label }] : [],
+  );
+  const moving = targets.find(({ isMove }) => isMove);
+  if (moving === undefined || targets.every((target) => mayBeSameServer(target, moving))) return;
+  const lines = targets.map(({ label, address }) => `${label} would write to ${address}`);
+  throw new ConsoleError("RELOAD would leave the pgpools on different primaries", {
+    detail: [...lines, "Nothing was changed."].join("\n"),
+    hint: "Put the new servers in the configuration of every pgpool.",
+  });
+}
+
+/** Each pgpool may have its own name for a server. */
+const mayBeSameServer = (one: ReloadTarget, other: ReloadTarget): boolean =>
+  one.serverId !== undefined && other.serverId !== undefined
+    ? one.serverId === other.serverId
+    : one.address === other.address || (one.isMove && other.isMove);
+
 async function reload(members: readonly Member[]): Promise<void> {
   const reloadAll = (some: readonly Member[]) =>
     Promise.all(some.map((member) => run(member, { kind: "reload" })));
-  // This pgpool goes first, since the others' files probably have the same errors.
+  // This pgpool goes first, since the others' certificates and rules probably have the same errors.
   requireSuccess("RELOAD", await reloadAll(members.slice(0, 1)), "No peer was reloaded.");
   requireSuccess("RELOAD", await reloadAll(members.slice(1)), "The others have reloaded.");
 }

@@ -74,7 +74,9 @@ export class PeerLinks {
   async executeHere(step: PeerStep, from = "an operator"): Promise<StepResult> {
     try {
       const kind = (await this.#steps.execute(step, from)) ? "done" : "waiting";
-      return { kind, names: peerGroups(this.#deps.config()).map(({ self }) => self) };
+      const names = peerGroups(this.#deps.config()).map(({ self }) => self);
+      const isPreview = step.kind === "check" && step.command === "reload";
+      return { kind, names, target: isPreview ? await this.#steps.previewReload() : undefined };
     } catch (error) {
       return error instanceof PgpoolError
         ? failed(error.message, error.detail)

@@ -8,13 +8,15 @@ import {
   describeDatabase,
   requireListed,
 } from "../../../core/reports/console/command.ts";
-import type { PeerStep } from "../../../core/wire/peer_commands.ts";
+import type { PeerStep, ReloadTarget } from "../../../core/wire/peer_commands.ts";
 import type { Pause, Pauses } from "./pauses.ts";
 
 export type StepDeps = {
   readonly config: () => Config;
   readonly pauses: Pauses;
   readonly reload: () => Promise<void>;
+  /** Changes nothing. Rejects if the reload would be refused. */
+  readonly previewReload: () => Promise<ReloadTarget | undefined>;
   /** Throws in the old process of an upgrade. */
   readonly requireNewest: () => void;
   readonly log: Log;
@@ -30,6 +32,11 @@ export class PeerSteps {
 
   constructor(deps: StepDeps) {
     this.#deps = deps;
+  }
+
+  /** For the `check` of a reload. */
+  previewReload(): Promise<ReloadTarget | undefined> {
+    return this.#deps.previewReload();
   }
 
   /** Resolves to false if the pause of an `await` is still pending. */

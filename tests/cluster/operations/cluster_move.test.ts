@@ -278,6 +278,12 @@ upgradeTest(
     await withDiagnostics(pgpools, async () => {
       expect(await runScript(check, from, to)).toContain("(0 rows)");
       await whileLoaded(() => runScript(copy, from, to));
+      setServers(first, newServers, 1);
+      await first.pcp(["pause", "--peers"]);
+      expect((await first.pcp(["reload_config", "--peers"])).stderr).toContain(
+        "on different primaries",
+      );
+      await first.pcp(["resume", "--peers"]);
       for (const pgpool of pgpools) setServers(pgpool, newServers, 1);
       await whileLoaded(() => runScript(switchOver, from, to));
       for (const pgpool of pgpools)

@@ -7,7 +7,7 @@ import { PeerSteps } from "../../../../cmd/server/pause/peer_steps.ts";
 import type { Log } from "../../../../core/base/ports.ts";
 import type { Config } from "../../../../core/config/schema.ts";
 import { type PeerCommand, parseConsoleCommand } from "../../../../core/reports/console/command.ts";
-import { decodeCommandMessage } from "../../../../core/wire/peer_commands.ts";
+import { decodeCommandMessage, type ReloadTarget } from "../../../../core/wire/peer_commands.ts";
 import { Gate } from "../../../../proxy/pool/gate.ts";
 import { load } from "../../../core/config/files.ts";
 
@@ -35,6 +35,7 @@ class Node {
   /** Resolves when the open transactions have ended. */
   drained = Promise.resolve();
   reloads = 0;
+  target: ReloadTarget | undefined;
 
   constructor(network: Map<string, Node>, host: string, settings: Config) {
     network.set(host, this);
@@ -52,7 +53,14 @@ class Node {
       log,
     );
     const reload = async () => void this.reloads++;
-    const steps = new PeerSteps({ config, pauses: this.pauses, reload, requireNewest() {}, log });
+    const steps = new PeerSteps({
+      config,
+      pauses: this.pauses,
+      reload,
+      previewReload: async () => this.target,
+      requireNewest() {},
+      log,
+    });
     const send: LinkDeps["send"] = async (peer, secret) => {
       const [node, message] = [network.get(peer.host), decodeCommandMessage(secret)];
       if (node === undefined || message === undefined) throw new Error("connection refused");
@@ -151,4 +159,22 @@ test("a deadline ends only its own pause, and RESUME reports it despite other pa
   expect(gate.pausedByName).toEqual(["kept"]);
   await expect(pauses.act("resume", undefined)).rejects.toThrow("expired at");
   expect(gate.isAnyPaused).toBe(false);
+});
+
+const green = { isMove: true, address: "green:5432", serverId: "g" };
+
+test.each([
+  ["stays on the old primary", { isMove: false, address: "blue:5432", serverId: "b" }, 0],
+  ["stays on an unidentified one", { isMove: false, address: "blue:5432" }, 0],
+  ["moves to another server", { ...green, serverId: "x" }, 0],
+  ["has another name for the new primary", { ...green, address: "localhost:5432" }, 1],
+  ["has already moved", { ...green, isMove: false }, 1],
+])("a pgpool moves, and its peer %s", async (_, target, reloads) => {
+  const network = new Map<string, Node>();
+  const a = new Node(network, "a", listed(1, ...both));
+  const b = new Node(network, "b", listed(2, ...both));
+  [a.target, b.target] = [green, target];
+  const error = await a.run("RELOAD");
+  expect([a.reloads, b.reloads]).toEqual([reloads, reloads]);
+  expect(error?.includes("on different primaries")).toBe(reloads === 0 ? true : undefined);
 });
