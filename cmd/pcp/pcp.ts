@@ -350,7 +350,7 @@ export function pcpCommand(name: string, deps: PcpClientDeps = defaultClientDeps
 
 const NOTES = `${LOCAL_LOGIN_NOTE}Otherwise the password is read from $PCPPASSFILE or ~/.pcppass (format: host:port:user:password).
 The exit code is 1 if the connection or login fails. As in Pgpool-II, it is 0 if the server rejects
-the command; the error is printed to stderr.
+the command, except for reload_config and console commands such as pause.
 `;
 
 /** Takes the first operand as the `subject`, unless its option is given. Other operands are ignored. */
@@ -438,12 +438,13 @@ async function execute(
   const deps = withCachedPassword(baseDeps);
   const trace = args.debug && !args.json ? (line: string) => call.out(`${line}\n`) : undefined;
   const warn = (line: string) => call.err(`${line}\n`);
+  const request = program.request(args);
   let loggedIn = false;
   try {
     const client = await connectPcp(args, deps, { warn, trace });
     loggedIn = true;
     try {
-      const pending = client.request(program.request(args));
+      const pending = client.request(request);
       const response =
         program.showsProgress && !args.json
           ? await withProgress(pending, args, deps, call)
@@ -457,9 +458,13 @@ async function execute(
     return 0;
   } catch (error) {
     if (!(error instanceof PcpFailure)) throw error;
-    return reportFailure(error, args, call, loggedIn && !args["dry-run"] ? 0 : 1);
+    return reportFailure(error, args, call, loggedIn && mayBeRefusedByPgpool2(request) ? 0 : 1);
   }
 }
+
+/** Only these refusals need Pgpool-II's exit code 0. A script must not continue after a failed PAUSE or reload. */
+const mayBeRefusedByPgpool2 = ({ kind }: PcpRequest): boolean =>
+  kind !== "console" && kind !== "reload" && kind !== "switchover_dry_run";
 
 /** Shows progress on stderr while the response is pending. */
 async function withProgress(

@@ -280,9 +280,10 @@ upgradeTest(
       await whileLoaded(() => runScript(copy, from, to));
       setServers(first, newServers, 1);
       await first.pcp(["pause", "--peers"]);
-      expect((await first.pcp(["reload_config", "--peers"])).stderr).toContain(
-        "on different primaries",
-      );
+      expect(await first.pcp(["reload_config", "--peers"])).toMatchObject({
+        code: 1,
+        stderr: expect.stringContaining("on different primaries"),
+      });
       await first.pcp(["resume", "--peers"]);
       for (const pgpool of pgpools) setServers(pgpool, newServers, 1);
       await whileLoaded(() => runScript(switchOver, from, to));
