@@ -208,14 +208,18 @@ upgradeTest(
   "the guide's major upgrade and the way back lose no write, and no client sees an error",
   async () => {
     await using own = new Scope();
-    const settings = { wal_level: "logical" };
+    const [settings, databases] = [{ wal_level: "logical" }, ["test", "crm"]];
     const install = await findPostgres("conda-forge");
     const [from, to] = await Promise.all([
-      Postgres.create(own, { settings }),
-      Postgres.create(own, { settings, install }),
+      Postgres.create(own, { settings, databases }),
+      Postgres.create(own, { settings, databases, install }),
     ]);
     await from.sql(`CREATE TABLE orders (id serial PRIMARY KEY, note text);
     CREATE SEQUENCE "Not used"; ALTER SEQUENCE "Not used" RESTART 50`);
+    await from.sql(
+      "CREATE TABLE people (id serial PRIMARY KEY); INSERT INTO people DEFAULT VALUES",
+      "crm",
+    );
     const oldServers = [from, await from.createStandby()];
     const newServers = [await to.createStandby(), to];
 
@@ -240,20 +244,26 @@ upgradeTest(
 
     const [first] = pgpools as [Pgpool];
     const guide = readFileSync(join(repositoryRoot, "docs/moving.md"), "utf8");
-    const [, check = "", copy = "", switchOver = ""] = [...guide.matchAll(/```sh\n(.*?)```/gs)].map(
-      ([, text]) => text,
-    );
+    const [environment = "", check = "", copy = "", switchOver = "", finish = ""] = [
+      ...guide.matchAll(/```sh\n(.*?)```/gs),
+    ].map(([, text]) => text);
+    writeFileSync(join(first.dir, "move.env"), environment);
     writeFileSync(join(first.dir, "pcppass"), "*:*:*:secret\n", { mode: 0o600 });
-    const urlOf = ({ host, port }: Postgres) => `postgres://${superuser}@${host}:${port}/test`;
+    const urlOf = ({ host, port }: Postgres) => `postgres://${superuser}@${host}:${port}`;
     const runScript = async (script: string, source: Postgres, target: Postgres) => {
       const command = `pgpool() { "${first.argv[0]}" "$@" -h ${first.host} -p ${first.pcpPort} -U admin; }`;
       const env = {
         FROM: urlOf(source),
         TO: urlOf(target),
+        DATABASES: databases.join(" "),
         PATH: `${from.install.bin}:/usr/bin:/bin`,
         PCPPASSFILE: join(first.dir, "pcppass"),
       };
-      return await mustRun(["bash", "-c", `${command}\n${script}`], { env, deadlineMs: 120_000 });
+      return await mustRun(["bash", "-c", `${command}\n${script}`], {
+        env,
+        cwd: first.dir,
+        deadlineMs: 120_000,
+      });
     };
 
     const acknowledged: string[] = [];
@@ -276,7 +286,7 @@ upgradeTest(
       Number(await server.value("SELECT max(id) FROM orders"));
 
     await withDiagnostics(pgpools, async () => {
-      expect(await runScript(check, from, to)).toContain("(0 rows)");
+      expect(await runScript(check, from, to)).toBe("");
       await whileLoaded(() => runScript(copy, from, to));
       setServers(first, newServers, 1);
       await first.pcp(["pause", "--peers"]);
@@ -293,6 +303,9 @@ upgradeTest(
             "SELECT current_setting('port') AS port, nextval('\"Not used\"') >= 50 AS is_copied",
           ),
         ).toEqual([{ port: String(to.port), is_copied: "t" }]);
+      expect(await first.sql("INSERT INTO people DEFAULT VALUES RETURNING id", "crm")).toEqual([
+        { id: "2" },
+      ]);
       for (const pgpool of pgpools) setServers(pgpool, oldServers);
       await whileLoaded(() => runScript(switchOver, to, from));
       stop.abort();
@@ -304,6 +317,11 @@ upgradeTest(
       acknowledged.toSorted((a, b) => Number(a) - Number(b)),
     );
     await eventually(async () => (await lastIdOn(to)) === (await lastIdOn(from)));
+    expect(await from.value("SELECT count(*) FROM people", "crm")).toBe("2");
+    await runScript(finish, to, from);
+    expect(
+      await from.value("SELECT count(*) FROM pg_replication_slots WHERE slot_type = 'logical'"),
+    ).toBe("0");
   },
   300_000,
 );
