@@ -770,6 +770,7 @@ class Server {
     const { predecessor } = this.#options;
     const next = this.#reread(log, proxy.cluster.state);
     const move = await this.#planMove(next, proxy, pauses);
+    if (move === undefined) await proxy.cluster.prepareReload(next.config);
     const isPausedMove = move?.servers !== undefined;
     if (isPausedMove && control.stopping)
       throw new ConfigError("cannot move the cluster during a shutdown");

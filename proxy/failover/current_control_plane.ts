@@ -3,8 +3,9 @@
  * that no record, pending probe or failover of the old servers can affect the new ones.
  */
 
+import { ConfigError } from "../../core/base/errors.ts";
 import { type ClusterState, hasPrimary, type NodeId } from "../../core/base/state.ts";
-import { formatSynchronousRecord } from "../../core/failover/synchronous/synchronous_record.ts";
+import type { Config } from "../../core/config/schema.ts";
 import type { ClusterControl } from "../../core/failover/transitions/control.ts";
 import { reasonOf } from "../server/connection.ts";
 import type { EngineControl } from "../server/engine_control.ts";
@@ -12,6 +13,7 @@ import type { MonitorConnections } from "../server/monitor_connections.ts";
 import { ControlPlane, type ControlPlaneOptions } from "./control_plane.ts";
 import type { Subscriber } from "./controller.ts";
 import type { LockMonitor } from "./health/lock_monitor.ts";
+import { discardRecord, unrecordReplacedStandbys } from "./synchronous/replaced_servers.ts";
 
 type Method = {
   [Name in keyof ControlPlane]: ControlPlane[Name] extends (...args: never[]) => unknown
@@ -96,18 +98,28 @@ export class CurrentControlPlane implements ClusterControl, EngineControl {
     for (const subscriber of this.#subscribers) subscriber(state, "a reload moved the cluster");
     next.setPrimary(primary);
     if (this.#isStarted) void next.start().then(() => next.checkNow());
-    void this.#discardSynchronousRecord();
+    if (!this.#writesRecord) return;
+    const { synchronousStore, log } = this.#options;
+    discardRecord(synchronousStore).catch((error: unknown) =>
+      log.write("WARNING", "could not discard the synchronous record", { detail: reasonOf(error) }),
+    );
   }
 
-  /** The record would reject a primary with the same system identifier and an older timeline. */
-  async #discardSynchronousRecord(): Promise<void> {
-    const { deps, peers, synchronousStore, log } = this.#options;
-    if (deps.config().synchronous_mode === "off" || peers?.isLeader === false) return;
-    try {
-      await (await synchronousStore.read()).replace(formatSynchronousRecord(undefined));
-    } catch (error) {
-      log.write("LOG", "could not discard the synchronous record", { detail: reasonOf(error) });
-    }
+  /** Precedes a reload that does not move the cluster. @throws ConfigError if it must not be applied */
+  async prepareReload(next: Config): Promise<void> {
+    const { deps, synchronousStore } = this.#options;
+    if (!this.#writesRecord || next.cluster_source !== "static") return;
+    await unrecordReplacedStandbys(synchronousStore, deps.config(), next).catch(
+      (error: unknown) => {
+        const message = "could not remove a replaced standby from the synchronous record";
+        throw new ConfigError(message, { detail: reasonOf(error) });
+      },
+    );
+  }
+
+  get #writesRecord(): boolean {
+    const { deps, peers } = this.#options;
+    return deps.config().synchronous_mode !== "off" && peers?.isLeader !== false;
   }
 
   #create(): ControlPlane {
