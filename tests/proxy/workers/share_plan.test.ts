@@ -39,9 +39,9 @@ test("stalled statements on borrowed connections count for the lenders", () => {
   expect(stalledLoans([busy(4, 0, { stalled: 2 }), idle(0)])).toEqual([0, 0]);
 });
 
-test("any steady demand is met within the limit, and then nothing moves", () => {
+test("any steady demand is met within the limit, and then nothing moves", async () => {
   const demands = fc.array(fc.nat(8), { minLength: 4, maxLength: 4 });
-  fc.assert(
+  await fc.assert(
     fc.property(fc.array(demands, { minLength: 1, maxLength: 4 }), (phases) => {
       let workers = [2, 2, 2, 2].map((held) => holding(held));
       const sum = (numbers: readonly number[]) => numbers.reduce((a, b) => a + b);
