@@ -20,7 +20,7 @@ export const commands: readonly Found[] = pages
  * The commands that `readme.test.ts` does not run, with the test that runs them or the reason why none can.
  */
 export const elsewhere: readonly (readonly [RegExp, string])[] = [
-  [/^npm run demo/, "tests/cluster/operations/demo.test.ts"],
+  [/npm run demo/, "tests/cluster/operations/demo.test.ts"],
   [/^npm install --global \.\//, "tests/interop/packages.test.ts"],
   [/^npm install --global --install-links git/, "it needs a repository on a server"],
   [/^npm install|^npm run build$/, "every test of dist/pgpool depends on them"],
