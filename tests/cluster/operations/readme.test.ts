@@ -28,7 +28,6 @@ const tutorials = new Map([
   ["README.md", ["primary", "standby"]],
   ["docs/installation.md", ["main"]],
   ["docs/quick_start.md", ["primary", "standby"]],
-  ["docs/managed.md", ["main"]],
 ]);
 
 function firstExample(page: string, language: string): string {
@@ -179,7 +178,7 @@ manualTest(
       `http_port = ${httpPort}`,
       "http_token_file = 'http_tokens'",
     );
-    write("pooler/etc/http_tokens", "0d81b1c7e2f64a09"); // from docs/http.md
+    write("pooler/etc/http_tokens", "0d81b1c7e2f64a09"); // from docs/monitoring.md
     const hash = (await run("pg_md5 admin-secret")).stdout.trim();
     const osUser = (await run("id -un")).stdout.trim();
     write("pooler/etc/pcp.conf", `admin:${hash}`, `${osUser}:${hash}`);

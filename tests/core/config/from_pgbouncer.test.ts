@@ -134,7 +134,7 @@ describe("settings", () => {
   });
 
   test("the reference lists every setting", () => {
-    const page = readFileSync(`${import.meta.dir}/../../../docs/reference/pgbouncer_parameters.md`);
+    const page = readFileSync(`${import.meta.dir}/../../../docs/reference/pgbouncer.md`);
     expect([...PGBOUNCER_SETTINGS.keys()].filter((name) => !page.includes(`\`${name}\``))).toEqual(
       [],
     );
