@@ -53,6 +53,7 @@ export const elsewhere: readonly (readonly [RegExp, string])[] = [
 const guides = new Map([
   ["docs/production.md", "tests/cluster/operations/production_guide.test.ts"],
   ["docs/high_availability.md", "tests/cluster/failover/netns_guide.serial.test.ts"],
+  ["docs/moving.md", "tests/cluster/operations/cluster_move.test.ts"],
 ]);
 
 /** Why a command is not run by `readme.test.ts`; undefined when it is. */

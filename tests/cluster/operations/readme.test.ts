@@ -192,7 +192,7 @@ manualTest(
     const remaining = commands.filter(
       (it) => it.page !== configurationPage && !tutorials.has(it.page) && !reasonOf(it),
     );
-    expect(remaining.length).toBeGreaterThan(20);
+    expect(remaining.length).toBeGreaterThan(15);
     const failures: string[] = [];
     for (const page of new Set(remaining.map((it) => it.page))) {
       failures.push(...(await runPage(page)));
