@@ -39,8 +39,14 @@ export function initialValue(name: string, row: ParamDef): Value {
   return row.type === "list" ? parseList(name, row, row.initial).value : row.initial;
 }
 
+/** For an invalid value. Only pgpool.conf removes double quotes; elsewhere they are part of the value. */
+export const doubleQuotesHint = (text: string): string | undefined =>
+  /^".*"$/.test(text.trim()) ? "Remove the double quotes around the value." : undefined;
+
 const invalid = (name: string, text: string, hint?: string): ConfigError =>
-  new ConfigError(`invalid value for parameter "${name}": "${text}"`, { hint });
+  new ConfigError(`invalid value for parameter "${name}": "${text}"`, {
+    hint: doubleQuotesHint(text) ?? hint,
+  });
 
 const TRUE_WORDS = ["on", "true", "yes", "1"];
 const FALSE_WORDS = ["off", "false", "no", "0"];

@@ -2,7 +2,7 @@
 
 import { ConfigError } from "../../base/errors.ts";
 import type { ParamName } from "../parameters/params.ts";
-import { tryParseBool } from "../value.ts";
+import { doubleQuotesHint, tryParseBool } from "../value.ts";
 
 export type Parameters = { readonly [name in ParamName]?: string };
 
@@ -61,7 +61,9 @@ export const noParameter: Convert = () => ({});
 export function normalize(name: string, { type }: Rule, text: string): string {
   const invalid = (expected: string): never => {
     throw new ConfigError(`invalid value for "${name}": "${text}"`, {
-      hint: `Specify ${expected}.${/[;#]/.test(text) ? " A comment needs its own line." : ""}`,
+      hint:
+        doubleQuotesHint(text) ??
+        `Specify ${expected}.${/[;#]/.test(text) ? " A comment needs its own line." : ""}`,
     });
   };
   switch (type) {

@@ -92,6 +92,7 @@ export function readRelative(
 
 /**
  * Parses a value such as `host=db connect_query='SELECT 1'`. The last of repeated keys wins.
+ * A `;` or `#` in place of a key starts a comment.
  *
  * @throws ConfigFileError
  */
@@ -99,12 +100,13 @@ export function parseOptions(setting: Setting): ReadonlyMap<string, string> {
   const options = new Map<string, string>();
   const option = /(\w+)\s*=(\s*)(?:'((?:[^']|'')*)'|([^\s']\S*))?(?:\s+|$)/y;
   for (let count = 1; option.lastIndex < setting.value.length; count++) {
+    if (/^[;#]/.test(setting.value.slice(option.lastIndex))) break;
     const fail = (cause: string) =>
       new ConfigFileError(
         `syntax error in entry "${setting.name}": option ${count} ${cause}`,
         setting,
         {
-          hint: "Write key=value, with single quotes around a value that contains spaces. A comment needs its own line.",
+          hint: "Write key=value, with single quotes around a value that contains spaces.",
         },
       );
     const [, key, gap, quoted, bare = ""] = option.exec(setting.value) ?? [];

@@ -7,6 +7,7 @@ import { parseReal } from "../number.ts";
 import { INT_MAX } from "../parameters/param.ts";
 import { POOL_MODES, type PoolMode } from "../pool_modes.ts";
 import { hasTlsOptions } from "../server_tls.ts";
+import { doubleQuotesHint } from "../value.ts";
 import { type IniSetting, parseIni, parseOptions } from "./ini.ts";
 
 export type Pools = {
@@ -221,7 +222,8 @@ function optionsOf<T extends OptionTypes>(setting: IniSetting, types: T): Option
       throw unknownOption(setting, key, Object.keys(types), Object.keys(options).at(-1));
     if (type === COUNT && text === "-1") continue; // PgBouncer's value for "not set"
     options[key] = type.parse(text);
-    if (options[key] === undefined) throw invalid(setting, `${key} must be ${type.expected}`);
+    if (options[key] === undefined)
+      throw invalid(setting, `${key} must be ${type.expected}`, doubleQuotesHint(text));
   }
   return options as Options<T>;
 }

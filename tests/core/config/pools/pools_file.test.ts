@@ -23,6 +23,8 @@ describe("syntax", () => {
     "[Databases] ; all\r\tapp\t=\tdbname = shop\tpool_size='3'  ",
     "# one\n[databases]\n; two\napp = user=old\n'app' = dbname=shop\u00a0pool_size=3",
     '[databases]\n"app"=pool_size=1 dbname=shop pool_size=3 min_pool_size=-1',
+    "[databases]\napp = dbname=shop pool_size=3 ; was pool_size=9",
+    "[databases]\napp = pool_size=3 dbname='shop'\t# it's the shop",
     "[databases]\n%include more/app.ini",
   ])("reads %j", (text) => {
     const { config } = load(CONF, {
@@ -30,6 +32,21 @@ describe("syntax", () => {
       "/etc/more/app.ini": "app = dbname=shop pool_size=3",
     });
     expect(config.pools?.databases).toEqual(new Map([["app", { dbname: "shop", pool_size: 3 }]]));
+  });
+
+  test("a value may start with a comment character", () => {
+    const { pools } = loadPools("app = password=#1;x user= ;y # z").config;
+    expect(pools?.databases.get("app")).toEqual({ password: "#1;x", user: ";y" });
+  });
+
+  test("a number in double quotes works in pgpool.conf, and elsewhere gets a hint", () => {
+    expect(loadPools("", 'port = "6432"\n').config.port).toBe(6432);
+    const hint = "Remove the double quotes around the value.";
+    for (const [entries, conf] of [
+      ['app = pool_size="3"', ""],
+      ["", `port = '"6432"'\n`],
+    ] as const)
+      expect(() => loadPools(entries, conf)).toThrow(expect.objectContaining({ hint }));
   });
 
   test("formatted entries are read back unchanged", () => {
