@@ -3,6 +3,7 @@
  * escaped, including those that happen to be valid UTF-8 and trail bytes in the ASCII range. A
  * marker before each run records the encoding, so that stored names stay unambiguous.
  */
+import { decodeFrom, encodeTo } from "./charsets.ts";
 import { decodeText, encodeText, escapedByte, mayBeSecondByte } from "./text.ts";
 
 export const UTF8 = "UTF8";
@@ -73,8 +74,25 @@ export const asDecoded = (text: string): string =>
 export const encodingOf = (name: string): string | undefined =>
   name.isWellFormed() ? UTF8 : encodings[name.charCodeAt(name.search(marks)) - FIRST_MARK];
 
-/** For a log or another client. Bytes that are not UTF-8 become U+FFFD. */
-export const forDisplay = (text: string): string => asDecoded(text).toWellFormed();
+/** A four-byte GB18030 character contains ASCII digits. */
+const markedRuns = /[\udc00-\udc3f][\udc00-\udcff\d]*/gu;
+
+/** For a log or another client. Bytes in an unknown encoding become U+FFFD unless they are UTF-8. */
+export const forDisplay = (text: string): string =>
+  text.isWellFormed() ? text : asDecoded(text.replace(markedRuns, decodeRun)).toWellFormed();
+
+function decodeRun(run: string): string {
+  const encoding = encodingOf(run) ?? SQL_ASCII;
+  // LATIN1 accepts any bytes, so applications often store UTF-8 in it.
+  if (encoding === "LATIN1" && asDecoded(run).isWellFormed()) return run;
+  return decodeFrom(encodeText(run), encoding) ?? run;
+}
+
+/** Converts the result of `forDisplay` for a client, in the form of `escapeFor`. Escaped text is unchanged. */
+export function forClient(text: string, encoding: string): string {
+  const bytes = isAscii(text) || !text.isWellFormed() ? undefined : encodeTo(text, encoding);
+  return bytes === undefined ? text : escapeFor(decodeText(bytes), encoding);
+}
 
 /** For positions in errors. Each escaped byte counts as a character. */
 export const characterCount = (text: string): number => [...text.replace(marks, "")].length;

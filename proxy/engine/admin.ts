@@ -11,6 +11,7 @@ import {
   executeAdmin,
   isPoolShowName,
 } from "../../core/reports/show/response.ts";
+import { inClientEncoding } from "../../core/reports/show/table.ts";
 import {
   redactClient,
   redactHolders,
@@ -91,7 +92,8 @@ export function adminResponse(
     const { message, detail, hint } = response.error;
     client.log.write("FRONTEND_ERROR", message, { detail, hint });
   }
-  return response;
+  if (response.kind !== "table") return response;
+  return { kind: "table", table: inClientEncoding(response.table, client.session.router.encoding) };
 }
 
 /** Uses the reported `is_superuser`, which follows SET ROLE. */

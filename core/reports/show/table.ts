@@ -2,6 +2,7 @@
 
 import { type RowField, writeBackend } from "../../wire/backend.ts";
 import { ByteWriter } from "../../wire/bytes.ts";
+import { forClient } from "../../wire/encodings.ts";
 import { encodeText } from "../../wire/text.ts";
 
 /** All values are text. NULL (undefined) means that a value is not known. */
@@ -21,6 +22,11 @@ export function tableOf<T>(columns: readonly Column<T>[], items: readonly T[]): 
     rows: items.map((item) => columns.map(([, print]) => print(item)?.toString())),
   };
 }
+
+export const inClientEncoding = (table: Table, encoding: string): Table => ({
+  ...table,
+  rows: table.rows.map((row) => row.map((value) => value && forClient(value, encoding))),
+});
 
 export type TypedColumn<T> = readonly [...Column<T>, type: number];
 

@@ -61,7 +61,7 @@ export class StatementRecorder implements StatementEvents {
     this.#engine = engine;
   }
 
-  /** For SHOW pool_pools. Bytes that are not UTF-8 become U+FFFD, as other clients could not decode them. */
+  /** For SHOW pool_pools. Decoded, because other clients may use another encoding. */
   lastOn(node: NodeId): string | undefined {
     this.#client.session.recordLastStatements();
     const last = this.#last[node];

@@ -5,6 +5,7 @@ import {
   characterCount,
   encodingOf,
   escapeFor,
+  forClient,
   forDisplay,
   isLongerThan,
 } from "../../../core/wire/encodings.ts";
@@ -43,7 +44,26 @@ test("a constant with escaped bytes ends at the same place in each encoding", ()
 });
 
 test("UTF-8 is shown as such when the client has declared another encoding", () => {
-  expect(forDisplay(escapeFor("größe \udce9", "LATIN1"))).toBe("größe \ufffd");
+  expect(forDisplay(escapeFor("größe \udce9", "LATIN1"))).toBe("größe é");
+});
+
+test.each([
+  ["LATIN1", "größe", "6772f6df65"],
+  ["LATIN9", "5 €", "3520a4"],
+  ["WIN1251", "цена2", "f6e5ede032"],
+  ["SJIS", "表a", "955c61"],
+  ["EUC_KR", "한", "c7d1"],
+])("%s is converted for display and back", (encoding, text, hex) => {
+  const escaped = escapeFor(decodeText(Buffer.from(hex, "hex")), encoding);
+  expect(forDisplay(escaped)).toBe(text);
+  expect(forClient(text, encoding)).toBe(escaped);
+});
+
+test("a character that cannot be converted is replaced", () => {
+  expect(forClient("a日", "LATIN1")).toBe("a?");
+  expect(forClient("a日", "UTF8")).toBe("a日");
+  expect(forDisplay(escapeFor("caf\udce9", "SQL_ASCII"))).toBe("caf\ufffd");
+  expect(forDisplay(escapeFor("\udc810\udc898", "GB18030"))).toBe("ß");
 });
 
 test.each(["EUC_JP", "LATIN1", "SJIS"])("a text is no longer in %s than in UTF-8", (encoding) => {
