@@ -11,8 +11,8 @@ import {
   type Impact,
   sortBySeverity,
 } from "../../core/failover/diagnosis/diagnosis.ts";
-import { lockAdvice } from "../../core/failover/diagnosis/lock_chains.ts";
-import { readLockReport } from "../../proxy/failover/health/lock_queries.ts";
+import { type LockReport, lockAdvice } from "../../core/failover/diagnosis/lock_chains.ts";
+import { readLockReport, traceToPrimary } from "../../proxy/failover/health/lock_queries.ts";
 import { type InternalLogin, type ProbeDeps, withBackend } from "../../proxy/server/connection.ts";
 import { workDirectory } from "../cli/default_paths.ts";
 import { CommandFailure } from "../cli/failure.ts";
@@ -181,12 +181,13 @@ async function serverAdvice(
   const limit = { timeoutMs: QUERY_TIMEOUT_MS, signal: new AbortController().signal };
   const failures: Advice[] = [];
   const locks: Advice[] = [];
+  const reports = new Map<string, LockReport>();
   const lockWaiters = new Map<NodeId, number>();
   const infos = config.backends.filter(isUsed).map((backend) =>
     withBackend(deps, backend.id, srCheckLogin(config), limit, async (server) => {
       const info = await readServerInfo(server, backendName(backend));
       const report = await readLockReport(deps, server, limit.signal);
-      locks.push(...lockAdvice(info.name, report));
+      reports.set(info.name, report);
       lockWaiters.set(
         backend.id,
         report.chains.reduce((sum, { waiting }) => sum + waiting, 0),
@@ -207,6 +208,9 @@ async function serverAdvice(
     }),
   );
   const servers = (await Promise.all(infos)).flat();
+  const primary = servers.find(({ inRecovery }) => !inRecovery)?.node;
+  for (const [name, report] of reports)
+    locks.push(...lockAdvice(name, await traceToPrimary(deps, report, primary, limit.signal)));
   return { advice: [...failures, ...locks, ...diagnose(config, servers)], lockWaiters };
 }
 

@@ -1,5 +1,6 @@
 /** Finds and describes the sessions at the head of a server's lock chains. */
 import { printableLine } from "../../base/printable.ts";
+import type { NodeId } from "../../base/state.ts";
 import type { Advice } from "./diagnosis.ts";
 
 /** A lock that has not been granted. `mode` and `type` are those of pg_locks. */
@@ -45,6 +46,8 @@ export type LockChain = {
   readonly waiting: number;
   /** What the first of them waits for. */
   readonly lock: Lock;
+  /** Set if the head runs on this primary, and the waiters on a standby that replayed its lock. */
+  readonly primary?: NodeId;
 };
 
 /** The result of one check of a server. */
@@ -76,9 +79,14 @@ export function lockChainsOf(
   const earlierEdges = new Set(edgesOf(earlier).map(edgeKey));
   const waiting = new Set(waiters.map(({ pid }) => pid));
   const blocked = Map.groupBy(edgesOf(waiters), ({ blocker }) => blocker);
-  const chains = [...blocked].flatMap(([head, direct]): LockChain[] => {
+  // WAL replay holds the locks of many sessions on the primary, so each relation is its own chain.
+  const byHead = Map.groupBy(edgesOf(waiters), ({ blocker, waiter: { lock } }) =>
+    activity.get(blocker)?.isRecovery ? `${lock.database} ${lock.relationOid}` : blocker,
+  );
+  const chains = [...byHead.values()].flatMap((direct): LockChain[] => {
     const first = direct.find((edge) => earlierEdges.has(edgeKey(edge)));
-    if (waiting.has(head) || first === undefined) return [];
+    if (first === undefined || waiting.has(first.blocker)) return [];
+    const head = first.blocker;
     const behind = new Set(direct.map(({ waiter }) => waiter.pid));
     // The loop includes processes that are added meanwhile.
     for (const pid of behind)
@@ -114,8 +122,9 @@ export function describeHead({ pid, session }: LockChain): string {
 
 export function describeChain(server: string, chain: LockChain): string {
   const waits = chain.waiting === 1 ? "1 statement waits" : `${chain.waiting} statements wait`;
+  const place = chain.primary === undefined ? "" : ` on the primary, node ${chain.primary}`;
   return printableLine(
-    `on ${server}, ${waits} behind ${describeHead(chain)}, which blocks ${describeLock(chain.lock)}`,
+    `on ${server}, ${waits} behind ${describeHead(chain)}${place}, which blocks ${describeLock(chain.lock)}`,
   );
 }
 
@@ -137,7 +146,9 @@ export function notesOf({ pid, session, lock }: LockChain): readonly string[] {
   if (pid === PREPARED_TRANSACTION)
     notes.push("Find it in pg_prepared_xacts, and run COMMIT PREPARED or ROLLBACK PREPARED.");
   else if (session?.isRecovery)
-    notes.push("A transaction on the primary holds AccessExclusiveLock. Look for it there.");
+    notes.push(
+      "A transaction on the primary holds AccessExclusiveLock, or its end has not been replayed yet.",
+    );
   else if (session?.awaitsStandby)
     notes.push(
       "Its commit waits for a standby in synchronous_standby_names. Restore that standby; see pg_stat_replication.",
@@ -156,7 +167,8 @@ export function notesOf({ pid, session, lock }: LockChain): readonly string[] {
 
 export function fixOf(chain: LockChain): readonly string[] {
   const statement = terminateStatement(chain);
-  const fix = `More connections do not help. Wait for it, or roll it back on that server: ${statement}`;
+  const server = chain.primary === undefined ? "that server" : "the primary";
+  const fix = `More connections do not help. Wait for it, or roll it back on ${server}: ${statement}`;
   return [...(statement === undefined ? [] : [fix]), ...notesOf(chain)];
 }
 

@@ -39,8 +39,12 @@ function stateOf(session: Activity | undefined): string | null {
   return session?.awaitsStandby ? AWAITS_STANDBY : textOf(session?.state);
 }
 
-const chainRow = (node_id: NodeId, chain: LockChain): LockRow => ({
-  node_id,
+const standbyNote = (node: NodeId, { primary }: LockChain): readonly string[] =>
+  primary === undefined ? [] : [`The statements wait on node ${node}, which replayed this lock.`];
+
+/** `node_id` is where the head runs, which is where it can be terminated. */
+const chainRow = (node: NodeId, chain: LockChain): LockRow => ({
+  node_id: chain.primary ?? node,
   waiting: chain.waiting,
   lock: textOf(describeLock(chain.lock)),
   database: textOf(chain.lock.database),
@@ -50,7 +54,7 @@ const chainRow = (node_id: NodeId, chain: LockChain): LockRow => ({
   state: stateOf(chain.session),
   transaction_seconds: chain.session?.transactionSeconds ?? null,
   terminate: terminateStatement(chain) ?? null,
-  note: textOf(notesOf(chain).join(" ")),
+  note: textOf([...standbyNote(node, chain), ...notesOf(chain)].join(" ")),
 });
 
 export const lockRowsOf = (view: AdminView): readonly LockRow[] =>

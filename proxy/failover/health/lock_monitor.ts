@@ -6,7 +6,7 @@ import {
   type LockReport,
 } from "../../../core/failover/diagnosis/lock_chains.ts";
 import { type ProbeDeps, reasonOf, withBackend } from "../../server/connection.ts";
-import { type RelationNames, readLockReport } from "./lock_queries.ts";
+import { type RelationNames, readLockReport, traceToPrimary } from "./lock_queries.ts";
 import { srCheckLogin } from "./probes.ts";
 
 const TIMEOUT_MS = 6000;
@@ -111,12 +111,13 @@ export class LockMonitor {
   }
 
   async #read(node: NodeId): Promise<LockReport> {
-    const { deps, signal } = this.#options;
+    const { deps, signal, state } = this.#options;
     signal.throwIfAborted();
     const limit = { timeoutMs: TIMEOUT_MS, signal };
-    return await withBackend(deps, node, srCheckLogin(deps.config()), limit, (server) =>
+    const report = await withBackend(deps, node, srCheckLogin(deps.config()), limit, (server) =>
       readLockReport(deps, server, signal, this.#names),
     );
+    return await traceToPrimary(deps, report, state().primary, signal);
   }
 
   #isNew(subject: string): boolean {

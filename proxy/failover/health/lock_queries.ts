@@ -1,7 +1,9 @@
 /** Reads a server's lock chains. It needs no privileges, and locks only system catalogs. */
 import { BackendRefused } from "../../../core/auth/client.ts";
+import type { NodeId } from "../../../core/base/state.ts";
 import {
   type Activity,
+  type Lock,
   type LockChain,
   type LockReport,
   type LockWaiter,
@@ -15,6 +17,7 @@ import { srCheckLogin } from "./probes.ts";
 /** A wait is reported if it appears in two samples this far apart. */
 const SAMPLE_INTERVAL_MS = 1000;
 const NAME_TIMEOUT_MS = 2000;
+const PRIMARY_TIMEOUT_MS = 3000;
 
 /**
  * The search path qualifies relation names, and excludes operators that the database owner defined.
@@ -45,6 +48,12 @@ const ACTIVITY_SQL = `
     wait_event = 'SyncRep'
   FROM pg_stat_activity a
     LEFT JOIN pg_locks l ON l.pid = a.pid AND l.virtualxid = l.virtualtransaction`;
+
+/** The only lock mode that standbys replay. A prepared transaction has no process. */
+const EXCLUSIVE_HOLDER_SQL = `
+  SELECT coalesce(pid, 0) FROM pg_locks l LEFT JOIN pg_database d ON d.oid = l.database
+  WHERE granted AND mode = 'AccessExclusiveLock' AND locktype = 'relation'
+    AND relation = $1 AND (datname = $2 OR l.database = 0)`;
 
 const NAME_SQL = "SELECT oid::regclass FROM pg_class WHERE oid = $1";
 
@@ -84,6 +93,41 @@ export async function readLockReport(
   }
 }
 
+/** Replaces WAL replay at the head of a standby's chains by the session that holds the lock on the primary. */
+export async function traceToPrimary(
+  deps: ProbeDeps,
+  report: LockReport,
+  primary: NodeId | undefined,
+  signal: AbortSignal,
+): Promise<LockReport> {
+  const isReplayed = ({ session }: LockChain) => session?.isRecovery === true;
+  if (primary === undefined || !report.chains.some(isReplayed)) return report;
+  const trace = async (server: Backend): Promise<LockReport> => {
+    await queryRows(server, SETUP_SQL);
+    const activity = await readActivity(server);
+    const chains: LockChain[] = [];
+    for (const chain of report.chains) {
+      const pid = isReplayed(chain) ? await readExclusiveHolder(server, chain.lock) : undefined;
+      const session = pid === undefined ? undefined : activity.get(pid);
+      // After a failover the node may be a standby itself.
+      const isFound = pid !== undefined && !session?.isRecovery;
+      chains.push(isFound ? { ...chain, pid, session, primary } : chain);
+    }
+    return { chains };
+  };
+  const limit = { timeoutMs: PRIMARY_TIMEOUT_MS, signal };
+  // The primary's own report has the reason of a failure.
+  return await withBackend(deps, primary, srCheckLogin(deps.config()), limit, trace).catch(
+    () => report,
+  );
+}
+
+async function readExclusiveHolder(server: Backend, lock: Lock): Promise<number | undefined> {
+  const values = [lock.relationOid ?? "0", lock.database];
+  const [row] = await queryRows(server, EXCLUSIVE_HOLDER_SQL, undefined, values);
+  return row && Number(row[0]);
+}
+
 async function readWaiters(server: Backend): Promise<readonly LockWaiter[]> {
   const rows = await queryRows(server, WAITERS_SQL);
   return rows.map(
@@ -117,8 +161,11 @@ async function readName(
   database: string,
   oid: string,
 ): Promise<string | undefined> {
-  const read = async (backend: Backend) =>
-    (await queryRows(backend, NAME_SQL, undefined, [oid]))[0]?.[0];
+  const read = async (backend: Backend) => {
+    // Not in SETUP_SQL: the names of databases and roles may be in another encoding.
+    await queryRows(backend, "SET client_encoding = 'UTF8'");
+    return (await queryRows(backend, NAME_SQL, undefined, [oid]))[0]?.[0];
+  };
   const login = srCheckLogin(deps.config());
   const limit = { timeoutMs: NAME_TIMEOUT_MS, signal };
   try {

@@ -117,7 +117,7 @@ test("a user without privileges finds the head, and says what it cannot see", as
   ]);
 });
 
-test("on a standby, WAL replay is named and not offered for termination", async () => {
+test("on a standby, WAL replay is named only if the lock has no holder on the primary", async () => {
   await using scope = new Scope();
   const standby = await primary.createStandby();
   scope.defer(() => standby.stop());
@@ -125,18 +125,27 @@ test("on a standby, WAL replay is named and not offered for termination", async 
   const { login, block } = await start(scope, config, [primary, standby]);
   const [monitor, reader] = [await login("monitor"), await login("app")];
   await reader.rows("TABLE orders");
-  const { head } = await block("LOCK orders; SELECT pg_switch_wal()");
+  const { head, pid } = await block("LOCK orders; SELECT pg_switch_wal()");
   await eventually(() =>
     standby.value("SELECT 1 FROM pg_locks WHERE mode = 'AccessExclusiveLock'"),
   );
   const pending = reader.rows("TABLE orders");
-  expect(await untilChain(monitor)).toMatchObject([
+  const terminate = `SELECT pg_terminate_backend(${pid});`;
+  expect(await untilChain(monitor)).toMatchObject([{ node_id: "0", pid, waiting: "1", terminate }]);
+
+  await standby.sql("SELECT pg_wal_replay_pause()");
+  await head.rows("COMMIT");
+  const replay = await eventually(
+    () => locksOf(monitor),
+    (rows) => rows[0]?.["node_id"] === "1",
+  );
+  expect(replay).toMatchObject([
     {
       ...{ node_id: "1", lock: "AccessShareLock on public.orders", state: "WAL replay" },
       ...{ terminate: null, note: expect.stringContaining("on the primary") },
     },
   ]);
-  await head.rows("COMMIT");
+  await standby.sql("SELECT pg_wal_replay_resume()");
   await pending;
 });
 
