@@ -30,6 +30,7 @@ import { resolveHost } from "../../proxy/transport/address.ts";
 import type { Transport } from "../../proxy/transport/conn.ts";
 import { openListeners } from "../../proxy/transport/listener.ts";
 import { sampleActivity } from "./activity_sampler.ts";
+import type { BlockList } from "./block_list.ts";
 import { errorDetails } from "./process/control.ts";
 import { connOps, ListenSockets } from "./process/listen_sockets.ts";
 import type { Watchdog } from "./watchdog/service.ts";
@@ -63,7 +64,7 @@ export type PcpServiceDeps = {
   readonly config: () => Config;
   readonly pcpFile: string;
   readonly clients: ClientService;
-  readonly blocks: PcpServices["blocks"];
+  readonly blocks: BlockList;
   /** Also acts on the clients of older processes. */
   readonly act: PcpServices["onDatabase"];
   readonly onPeers: PcpServices["onPeers"];
@@ -174,9 +175,8 @@ export function createPcpServices(deps: PcpServiceDeps): PcpServices {
     blocks: deps.blocks,
     events: () => {
       const { event } = recovery;
-      return event === undefined
-        ? history.events
-        : [...history.events, { at: Date.now(), ...event }];
+      const past = [...history.events, ...deps.blocks.events].sort((a, b) => a.at - b.at);
+      return event === undefined ? past : [...past, { at: Date.now(), ...event }];
     },
     activity: () => activity.samples,
     changes: () => history.changes,

@@ -54,6 +54,7 @@ import { removePidFile, writePidFile } from "../cli/pid_file.ts";
 import { AuthContext, writeMessages } from "./auth/auth_context.ts";
 import type { PreloadedTls } from "./auth/preloaded_tls.ts";
 import type { UrlFile } from "./auth/url_file.ts";
+import { BlockFile } from "./block_file.ts";
 import { BlockList } from "./block_list.ts";
 import { type ClientServiceDeps, createClientService } from "./client_service.ts";
 import { findNewPrimary, requireMovable, withNewServers } from "./cluster_move.ts";
@@ -370,9 +371,10 @@ class Server {
         return allClients.setBlocks(list);
       },
       requireNewest: () => upgrades.requireNewest(),
+      file: new BlockFile(this.#usesWorkDir ? this.#workDir : undefined, this.#config.port, log),
       log,
     });
-    if (predecessor?.blocks.length) void blocks.replace(predecessor.blocks);
+    void blocks.restore(predecessor?.blocks);
     const upgrades: UpgradeRequests = this.#buildUpgrades(log, resources, proxy, control, blocks);
     const pcpDeps: PcpServiceDeps = {
       config: () => this.#config,
@@ -682,11 +684,13 @@ class Server {
   }
 
   /** Without pgpool.conf, node status is saved only if work_dir is set. */
-  #statusStore(name: string) {
+  get #usesWorkDir(): boolean {
     const { builtIn, isPgbouncer } = this.#options.input;
-    const isSaved =
-      (builtIn === undefined && !isPgbouncer) || this.#loaded.settings.has("work_dir");
-    return isSaved ? statusStore(`${this.#workDir}/${name}`) : undefined;
+    return (builtIn === undefined && !isPgbouncer) || this.#loaded.settings.has("work_dir");
+  }
+
+  #statusStore(name: string) {
+    return this.#usesWorkDir ? statusStore(`${this.#workDir}/${name}`) : undefined;
   }
 
   #timelineStore(log: Log): TimelineStore | undefined {

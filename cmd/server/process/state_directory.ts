@@ -5,7 +5,14 @@ import type { Environment } from "../../../core/config/overrides.ts";
 import { findAccountSync } from "../../cli/account.ts";
 
 /** Creates the first usable one. Undefined if there is none, as on a read-only root without volumes. */
-export function openStateDirectory(env: Environment): string | undefined {
+export const openStateDirectory = (env: Environment): string | undefined =>
+  candidatesOf(env).find((directory) => isUsable(directory, { create: true }));
+
+/** The first usable one that exists. */
+export const findStateDirectory = (env: Environment): string | undefined =>
+  candidatesOf(env).find((directory) => isUsable(directory, { create: false }));
+
+function candidatesOf(env: Environment): readonly string[] {
   const { STATE_DIRECTORY, XDG_STATE_HOME, HOME } = env;
   const candidates = [
     [STATE_DIRECTORY?.split(":")[0], "pgpool"],
@@ -13,12 +20,10 @@ export function openStateDirectory(env: Environment): string | undefined {
     [HOME, ".local/state/pgpool"],
     [findAccountSync()?.home, ".local/state/pgpool"],
   ] as const;
-  for (const [base, path] of candidates) {
-    if (base !== undefined && isAbsolute(base) && mayWriteIn(base) && tryCreate(join(base, path)))
-      return join(base, path);
-  }
-  const shared = `/var/tmp/pgpool-${process.geteuid?.()}`;
-  return tryCreate(shared) ? shared : undefined;
+  const own = candidates.flatMap(([base, path]) =>
+    base !== undefined && isAbsolute(base) && mayWriteIn(base) ? join(base, path) : [],
+  );
+  return [...own, `/var/tmp/pgpool-${process.geteuid?.()}`];
 }
 
 /** With `sudo -E`, root must not create directories in the home of another user. */
@@ -31,9 +36,9 @@ function mayWriteIn(base: string): boolean {
   }
 }
 
-function tryCreate(directory: string): boolean {
+function isUsable(directory: string, { create }: { readonly create: boolean }): boolean {
   try {
-    mkdirSync(directory, { recursive: true, mode: 0o700 });
+    if (create) mkdirSync(directory, { recursive: true, mode: 0o700 });
     accessSync(directory, constants.W_OK);
     // In /var/tmp, another user could have created the path.
     const stat = lstatSync(directory);

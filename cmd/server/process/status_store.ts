@@ -15,12 +15,12 @@ import { dirname } from "node:path";
 import type { StatusStore } from "../../../proxy/failover/controller.ts";
 
 /** Processes that share the file each need their own `tempPath`. */
-export function statusStore(path: string, tempPath?: string): StatusStore {
+export function statusStore(path: string, tempPath?: string, mode?: number): StatusStore {
   return {
     path,
     read: () => (existsSync(path) ? readFileSync(path) : undefined),
     write(text) {
-      replaceFile(path, text, undefined, tempPath);
+      replaceFile(path, text, mode, tempPath);
       syncDirectory(dirname(path));
     },
     remove: () => rmSync(path, { force: true }),

@@ -7,7 +7,10 @@ import { poll } from "./poll.ts";
 import { type Column, table } from "./widgets.ts";
 
 type Block = Blocks["blocks"][number];
-export type BlockDialog = (statement: Pick<StatementRow, "query_id" | "query">) => void;
+export type BlockDialog = (
+  statement: Pick<StatementRow, "query_id" | "query">,
+  onDone?: () => void,
+) => void;
 
 const PERIOD_MS = 2000;
 const durations = [
@@ -23,7 +26,11 @@ export function watchBlocks(): BlockDialog {
     byId("blocks-section").hidden = blocks.length === 0;
     replaceContent(byId("blocks"), table(columnsOf(refresh), blocks));
   });
-  return (statement) => confirmBlock(statement, refresh);
+  return (statement, onDone) =>
+    confirmBlock(statement, () => {
+      refresh();
+      onDone?.();
+    });
 }
 
 const formatTime = (ms: number): string => new Date(ms).toLocaleString();

@@ -1,12 +1,20 @@
 /** Which statements cost most. The server sorts, since the page has only the top rows. */
 
-import type { StatementRow, StatementSort, Statements } from "../schema.ts";
-import { type Confirmation, confirmAction, fetchStatements, showDetails } from "./actions.ts";
+import type { Blocks, StatementRow, StatementSort, Statements } from "../schema.ts";
+import {
+  type Confirmation,
+  confirmAction,
+  fetchBlocks,
+  fetchStatements,
+  showDetails,
+} from "./actions.ts";
 import type { BlockDialog } from "./blocks.ts";
 import { byId, h, replaceContent } from "./dom.ts";
 import { poll } from "./poll.ts";
 import { formatCount, milliseconds, percent } from "./units.ts";
-import { type Column, emptyState, meter, table } from "./widgets.ts";
+import { badge, type Column, emptyState, meter, table } from "./widgets.ts";
+
+type Row = StatementRow & { readonly isBlocked: boolean };
 
 /** Longer than for the other views, because each request copies all entries from the workers. */
 const PERIOD_MS = 5000;
@@ -34,7 +42,8 @@ const reset: Confirmation = {
 
 export function watchStatements(block: BlockDialog): void {
   let sort: StatementSort = "total_ms";
-  const refresh = poll(PERIOD_MS, () => fetchStatements(sort, ROWS_MAX), render);
+  const load = () => Promise.all([fetchStatements(sort, ROWS_MAX), fetchBlocks()]);
+  const refresh = poll(PERIOD_MS, load, render);
   byId("reset").addEventListener("click", () => confirmAction(reset, refresh));
 
   function sortBy(key: StatementSort): void {
@@ -42,15 +51,20 @@ export function watchStatements(block: BlockDialog): void {
     refresh();
   }
 
-  function render(report: Statements): void {
-    const { enabled, total, total_ms, statements } = report;
+  function render([report, { blocks }]: readonly [Statements, Blocks]): void {
+    const blocked = new Set(blocks.map(({ query_id }) => query_id));
+    const rows = report.statements.map((row) => ({ ...row, isBlocked: blocked.has(row.query_id) }));
+    const { enabled, total, total_ms } = report;
     byId("reset").hidden = total === 0;
     byId("statements-summary").textContent = total === 0 ? "" : summaryOf(report);
     replaceContent(
       byId("statements"),
       total === 0
         ? placeholder(enabled)
-        : table(columnsOf(total_ms, sort, sortBy, block), statements),
+        : table(
+            columnsOf(total_ms, sort, sortBy, (row) => block(row, refresh)),
+            rows,
+          ),
     );
   }
 }
@@ -76,11 +90,11 @@ const columnsOf = (
   sort: StatementSort,
   sortBy: (key: StatementSort) => void,
   block: BlockDialog,
-): readonly Column<StatementRow>[] => [
+): readonly Column<Row>[] => [
   { title: "Statement", kind: "sql", cell: (row) => statementButton(row, block) },
   { title: "Pool", kind: "wide", cell: ({ user, database }) => `${user}@${database}` },
   ...measures.map(
-    ([title, key, format]): Column<StatementRow> => ({
+    ([title, key, format]): Column<Row> => ({
       title,
       kind: "number",
       sort: { isActive: key === sort, select: () => sortBy(key) },
@@ -108,7 +122,7 @@ const columnsOf = (
   },
 ];
 
-function statementButton(row: StatementRow, block: BlockDialog): HTMLElement {
+function statementButton(row: Row, block: BlockDialog): HTMLElement {
   const { query, query_id, user, database } = row;
   const click = () =>
     showDetails(
@@ -126,6 +140,7 @@ function statementButton(row: StatementRow, block: BlockDialog): HTMLElement {
   return h(
     "button",
     { type: "button", "data-key": `${query_id} ${user} ${database}`, click },
+    ...(row.isBlocked ? [badge("warn", "blocked"), " "] : []),
     query || "(empty query)",
   );
 }
