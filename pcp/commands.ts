@@ -6,11 +6,11 @@
 import type { StopMode } from "../core/base/ports.ts";
 import { type BackendNode, type NodeId, nodeId, STATUS_NUMBERS } from "../core/base/state.ts";
 import { PcpError } from "../core/pcp/frame.ts";
-import { encodeTexts } from "../core/pcp/reply.ts";
+import { encodeArray, encodeTexts } from "../core/pcp/reply.ts";
 import { type PcpRequest, replyTypeCode, requireInteger } from "../core/pcp/request.ts";
 import { parseConsoleCommand } from "../core/reports/console/command.ts";
 import type { AdminView } from "../core/reports/view/view.ts";
-import { executeConsoleCommand } from "./console.ts";
+import { executeConsoleCommand, respondToOwner } from "./console.ts";
 import {
   blockedStatements,
   type Frames,
@@ -63,6 +63,12 @@ export async function executePcpCommand(
       return { frames: await statementStats(services, command.argument) };
     case "blocked_statements":
       return { frames: blockedStatements(services) };
+    case "console_query": {
+      const response = await respondToOwner(command.argument, services, signal);
+      // Split, because the size of a frame is limited.
+      const records = (response.match(/.{1,65536}/g) ?? []).map((part) => [part]);
+      return { frames: encodeArray("console_query", records) };
+    }
     case "watchdog_info": {
       const json = await services.watchdogInfo(requireInteger(command.argument));
       return { frames: [encodeTexts("w", [json])] };
@@ -184,6 +190,18 @@ function attachable(view: AdminView, id: number): NodeId {
     );
   }
   return node.id;
+}
+
+/**
+ * Not applied to PCP: as with Pgpool-II, scripts may attach a server that is still starting.
+ * @throws PcpError if the node's server does not accept connections
+ */
+export async function requireRunning(services: PcpServices, id: number): Promise<void> {
+  const node = attachable(services.view(), id);
+  if ((await services.probe(node)).pgStatus !== "down") return;
+  throw new PcpError(`cannot attach node ${node}: its server does not accept connections`, {
+    detail: "Start the server and attach it again, or recover the node.",
+  });
 }
 
 function promotable(view: AdminView, id: number): NodeId {

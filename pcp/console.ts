@@ -1,5 +1,6 @@
 /** Executes the commands of the PgBouncer-compatible admin console. */
 
+import { PgpoolError } from "../core/base/errors.ts";
 import {
   CONSOLE_HELP,
   type ConsoleCommand,
@@ -10,7 +11,7 @@ import {
 import { consoleTable } from "../core/reports/console/show.ts";
 import { blockTable } from "../core/reports/console/statement_blocks.ts";
 import { encodeTypedTable } from "../core/reports/show/table.ts";
-import { commandComplete, noticeResponse } from "../core/wire/backend.ts";
+import { commandComplete, noticeResponse, toErrorResponse } from "../core/wire/backend.ts";
 import type { PcpServices } from "./services.ts";
 
 /** Drivers set these after they connect. */
@@ -37,6 +38,19 @@ export async function handleConsoleQuery(
   await executeConsoleCommand(command, services, operator.signal);
   const tag = "action" in command ? command.action : command.kind;
   return commandComplete(tag.toUpperCase());
+}
+
+/** For `pgpool console`: the response messages in base64, including an error. */
+export async function respondToOwner(
+  text: string,
+  services: PcpServices,
+  signal: AbortSignal,
+): Promise<string> {
+  const messages = await handleConsoleQuery(text, { isReadOnly: false, signal }, services).catch(
+    (error: unknown) =>
+      toErrorResponse(error instanceof PgpoolError ? error : new PgpoolError(String(error))),
+  );
+  return Buffer.from(messages).toString("base64");
 }
 
 function set(

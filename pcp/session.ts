@@ -158,7 +158,8 @@ export class PcpSession implements PcpConnHandler {
   async #execute(command: PcpCommand): Promise<void> {
     const { signal } = this.#disconnection;
     // Keep reading to detect a disconnect, which cancels a PAUSE.
-    const mayBeCancelled = command.kind === "console" && this.#splitter.buffered === 0;
+    const isConsole = command.kind === "console" || command.kind === "console_query";
+    const mayBeCancelled = isConsole && this.#splitter.buffered === 0;
     if (mayBeCancelled) this.#conn.resume();
     const { frames, afterSend } = await executePcpCommand(command, this.#deps.services, signal);
     await this.#send(frames);

@@ -1,29 +1,31 @@
-/** `pgpool console` runs admin console commands through the control socket, where psql is not installed. */
+/** `pgpool console` runs admin console commands through PCP or the control socket, where psql is not installed. */
 import { createInterface } from "node:readline";
 import { printableLine } from "../../core/base/printable.ts";
 import { decodeBackend, errorField } from "../../core/wire/backend.ts";
 import { frameOf, HEADER_SIZE } from "../../core/wire/frame.ts";
 import { decodeText } from "../../core/wire/text.ts";
+import { PcpFailure } from "../../pcp/client.ts";
 import { callControl, listLocalServers, onlyServer } from "../cli/control_socket.ts";
 import { CommandFailure } from "../cli/failure.ts";
 import { defineCommand, type Invocation } from "../cli/options.ts";
 import { formatTable } from "../cli/table.ts";
-import { requireSameInstance } from "../pcp/local_login.ts";
+import { connectPcp, defaultClientDeps } from "../pcp/connect.ts";
+import { findInitConfig, isSelected, readConfig, withLocalLogin } from "../pcp/local_login.ts";
 
 export const consoleCommand = defineCommand({
   name: "pgpool console",
   brief: "run admin console commands, such as SHOW POOLS",
   usage: ["[COMMAND]"],
   flags: { help: { short: "?", brief: "print this help" } },
-  notes: `Connects to this user's pgpool that was started from URLs or in a container, and needs no password.
-If there are several, PGPOOL_PARAMS_PORT selects one. Without COMMAND, it reads one command per line
-from standard input. SHOW HELP lists the commands. The exit code is 1 if a command fails, which also
-ends a script.
+  notes: `Uses the login that "pgpool init" wrote to the current or the default directory, or else reaches this
+user's pgpool that was started from URLs or in a container. If there are several, PGPOOL_PARAMS_PORT
+selects one. Without COMMAND, it reads one command per line from standard input. SHOW HELP lists the
+commands. The exit code is 1 if a command fails, which also ends a script.
 `,
   misuse: { show: "hint", to: "stderr", exitCode: 2 },
   async run(_, operands, call) {
-    const { path } = await findServer();
-    if (operands.length > 0) return (await execute(path, operands.join(" "), call)) ? 0 : 1;
+    const send = await findServer(call);
+    if (operands.length > 0) return printResponse(await send(operands.join(" ")), call) ? 0 : 1;
     const isInteractive = process.stdin.isTTY === true;
     const lines = createInterface({
       input: process.stdin,
@@ -37,28 +39,47 @@ ends a script.
       const command = line.trim();
       if (/^(\\q|quit|exit);?$/i.test(command)) break;
       const isEmpty = command === "" || command.startsWith("--");
-      if (!isEmpty && !(await execute(path, command, call)) && !isInteractive) return 1;
+      if (!isEmpty && !printResponse(await send(command), call) && !isInteractive) return 1;
       if (isInteractive) lines.prompt();
     }
     return 0;
   },
 });
 
-async function findServer() {
-  const server = onlyServer(await listLocalServers(process.env));
-  if (server !== undefined) {
-    await requireSameInstance(server.port, process.env);
-    return server;
-  }
+/** Resolves to the response messages in base64. */
+type Send = (command: string) => Promise<string>;
+
+async function findServer(call: Invocation): Promise<Send> {
+  const { PGPOOL_PARAMS_PORT } = process.env;
+  const file = findInitConfig();
+  const port = file === undefined || PGPOOL_PARAMS_PORT ? undefined : (await readConfig(file)).port;
+  // A control socket is preferred, because it works even if PCP is disabled.
+  const servers = await listLocalServers(process.env, port === undefined ? [] : [`port=${port}`]);
+  const server = onlyServer(servers);
+  if (server !== undefined)
+    return (command) => callControl(server.path, { kind: "console", command });
+  if (file !== undefined && (await isSelected(file)))
+    return (command) => sendByPcp(file, command, call);
   throw new CommandFailure("found no running pgpool with a control socket", {
-    hint: "Run this command as pgpool's user, with the same PGPOOL_RUN_DIR. For a pgpool that was started from a configuration file, set admin_users and connect to the database pgpool with psql.",
+    hint: "Run this command as pgpool's user, with the same PGPOOL_RUN_DIR, or in the directory that pgpool init wrote. For other configuration files, set admin_users and connect to the database pgpool with psql.",
     exitCode: 1,
   });
 }
 
-/** Prints the response as psql does. Resolves to false on an error. */
-async function execute(path: string, command: string, call: Invocation): Promise<boolean> {
-  const response = await callControl<string>(path, { kind: "console", command });
+async function sendByPcp(file: string, argument: string, call: Invocation): Promise<string> {
+  const { values, deps } = await withLocalLogin({ "config-file": file }, defaultClientDeps);
+  try {
+    const client = await connectPcp(values, deps, { warn: (line) => call.err(`${line}\n`) });
+    const pending = client.request({ kind: "console_query", argument });
+    return (await pending.finally(() => client.close())).records.flat().join("");
+  } catch (error) {
+    if (!(error instanceof PcpFailure)) throw error;
+    throw new CommandFailure(error.message, { detail: error.detail, exitCode: 1 });
+  }
+}
+
+/** Prints the response as psql does. Returns false on an error. */
+export function printResponse(response: string, call: Invocation): boolean {
   let columns: readonly string[] | undefined;
   const rows: (string | null)[][] = [];
   for (const message of messagesOf(Buffer.from(response, "base64"))) {

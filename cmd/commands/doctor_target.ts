@@ -1,7 +1,5 @@
 /** Selects what `pgpool doctor` examines: connection URLs, a running pgpool, or a configuration file. */
-import { existsSync } from "node:fs";
 import { ConfigError } from "../../core/base/errors.ts";
-import { serverRule } from "../../core/config/checks.ts";
 import { examineConfig } from "../../core/config/load.ts";
 import { parseOverrides } from "../../core/config/overrides.ts";
 import { isUsed } from "../../core/config/schema.ts";
@@ -20,6 +18,7 @@ import { readUrlFile } from "../server/auth/url_file.ts";
 import type { Description } from "../server/control_service.ts";
 import type { ServerFiles } from "./check.ts";
 import { findInstance, type Instance } from "./doctor_running.ts";
+import { isUnconfigured } from "./implied_server.ts";
 import { readUrlSetup, testLogins } from "./url_setup.ts";
 
 export type Target = { readonly files: ServerFiles & ConfigLocation; readonly instance: Instance };
@@ -64,12 +63,6 @@ const instanceOf = ({ state }: Description): Instance => ({
   state,
   hasControlSocket: true,
 });
-
-function isUnconfigured(location: ConfigLocation): boolean {
-  const { config, configErrors } = examine(location);
-  const isBroken = configErrors.length > 0 && existsSync(location.configFile);
-  return !isBroken && serverRule(config, location.configFile) !== undefined;
-}
 
 function targetOf(location: ConfigLocation, instance: Instance): Target {
   const running = instance.kind === "running" ? instance.state?.files : undefined;

@@ -12,6 +12,7 @@ import { looksLikeUrl } from "../../core/config/connection_url.ts";
 import { parseOverrides } from "../../core/config/overrides.ts";
 import type { Config } from "../../core/config/schema.ts";
 import { configuredAuthFile, locateAuthFile } from "../cli/auth_files.ts";
+import { callControl, type LocalServer } from "../cli/control_socket.ts";
 import { defaultConfigDir, defaultKeyFile } from "../cli/default_paths.ts";
 import { CommandFailure, logLine } from "../cli/failure.ts";
 import {
@@ -42,11 +43,13 @@ import {
 import { maskProcessTitle } from "../cli/process_title.ts";
 import { serverName } from "../cli/self.ts";
 import { UrlFile } from "../server/auth/url_file.ts";
+import type { Description } from "../server/control_service.ts";
 import { isDaemon, reportStarted, startDaemon } from "../server/process/daemon.ts";
 import type { ObservedCluster } from "../server/process/timeline_store.ts";
 import { switchUser } from "../server/switch_user.ts";
 import { findPredecessor, isSuccessor } from "../server/upgrade/predecessor.ts";
 import type { ServerFiles } from "./check.ts";
+import { findUrlServer, withInitConfig } from "./implied_server.ts";
 
 const configDir = defaultConfigDir();
 
@@ -178,21 +181,26 @@ export const pgpoolCommand: Command<typeof pgpoolFlags> = defineCommand({
   completion print shell completions or the manual page
   version    print the version and the compatible Pgpool-II version
 
+Without -f, and if the default configuration has no server, check, reload, stop and upgrade use the
+files that "pgpool init" wrote to the current directory. Otherwise check and reload use this user's
+pgpool that was started from URLs; if there are several, PGPOOL_PARAMS_PORT selects one.
+
 ${pathsNote}`,
   versionTo: "stderr",
   misuse: { show: "usage", to: "stderr", exitCode: 1 },
   errorStyle: "bsd",
-  async run(values, operands, call) {
+  async run(given, operands, call) {
     maskProcessTitle();
-    const mode = values.mode ?? "smart";
+    const mode = given.mode ?? "smart";
     const signal = stopSignal(mode);
     if (signal === undefined) return usageError(pgpoolCommand, call, `unknown mode "${mode}"`);
-    const [verb = values.check ? "check" : "start"] = operands;
+    const [verb = given.check ? "check" : "start"] = operands;
     const error = operandError(call.program, operands);
     if (error !== undefined) {
       call.err(error);
       return 1;
     }
+    const values = verb === "start" ? given : await withInitConfig(given);
     const location = locateConfig(values);
     const { configFile, input } = location;
     switch (verb) {
@@ -462,6 +470,8 @@ function resendSignal(pid: number, signal: StopSignal): void {
 
 /** Validates the files, signals the server, and waits for the result. */
 async function reload(values: PgpoolValues, call: Invocation): Promise<number> {
+  const urlServer = await findUrlServer(values);
+  if (urlServer !== undefined) return await reloadByControlSocket(urlServer, call);
   const reloadText = (of: number) => `could not reload configuration file pid: ${of}`;
   const pidFile = runningPidFile(values);
   const found = readPidFile(pidFile);
@@ -476,13 +486,27 @@ async function reload(values: PgpoolValues, call: Invocation): Promise<number> {
   const before = readRuntimeState(pidFile, pid);
   sendSignal(pid, "SIGHUP", reloadText(pid), 1);
   if (before === undefined) return 0;
-  const { unapplied } = await confirmReload(pidFile, before);
+  printUnapplied((await confirmReload(pidFile, before)).unapplied, call);
+  return 0;
+}
+
+async function reloadByControlSocket({ path }: LocalServer, call: Invocation): Promise<number> {
+  const { printResponse } = await import("./console.ts");
+  const response = await callControl<string>(path, { kind: "console", command: "RELOAD" });
+  if (!printResponse(response, { ...call, out() {} })) return 1;
+  printUnapplied(
+    (await callControl<Description>(path, { kind: "describe" })).state.unapplied,
+    call,
+  );
+  return 0;
+}
+
+function printUnapplied(unapplied: readonly string[], call: Invocation): void {
   printWarnings(
     unapplied.map((message) => ({ severity: "WARNING", message })),
     call,
   );
   if (unapplied.length > 0) call.err('Run "pgpool upgrade" or restart to apply these changes.\n');
-  return 0;
 }
 
 /** Prints the problems in the files that a reload would read. Resolves to false on an error. */
@@ -530,11 +554,15 @@ function reloadedFiles(
 /** Prints all findings. The exit code is 1 when a start or a reload would fail. */
 async function check(values: PgpoolValues, call: Invocation): Promise<number> {
   const { checkFiles } = await import("./check.ts");
-  const files = filesOf(values, locateConfig(values));
+  const running =
+    (await findUrlServer(values)) &&
+    (await (await import("./doctor_target.ts")).findTarget(values, [], call));
+  const files = running?.files ?? filesOf(values, locateConfig(values));
   const { findings: inFiles, loaded } = checkFiles(files);
   const findings = [...inFiles];
   if (loaded !== undefined && !inFiles.some(isError)) {
-    if (!values["files-only"]) {
+    // A running server without a pid file would seem to block its own ports.
+    if (!values["files-only"] && running === undefined) {
       const { checkStart } = await import("./check_start.ts");
       findings.push(...(await checkStart(loaded.config, files.configFile)));
     }

@@ -17,6 +17,7 @@ import {
   type UpgradeResponse,
   upgradeRequest,
 } from "../server/upgrade/requests.ts";
+import { withInitConfig } from "./implied_server.ts";
 import { serverFlags, validateFiles } from "./pgpool.ts";
 
 const flags = {
@@ -34,10 +35,11 @@ export const upgradeCommand: Command<typeof flags> = defineCommand({
 process exits when its last client disconnects. If the new one fails to start, the old one continues.
 `,
   misuse: { show: "hint", to: "stderr", exitCode: 1 },
-  async run(values, operands, call) {
+  async run(given, operands, call) {
     const [extra] = operands;
     if (extra !== undefined)
       return usageError(upgradeCommand, call, `unexpected argument "${extra}"`);
+    const values = await withInitConfig(given);
     const pidFile = runningPidFile(values);
     const found = readPidFile(pidFile);
     if (found.kind !== "running") {

@@ -5,6 +5,7 @@ import { ConfigError } from "../../core/base/errors.ts";
 import type { Environment } from "../../core/config/overrides.ts";
 import type { Config } from "../../core/config/schema.ts";
 import { defaultConfigDir } from "../cli/default_paths.ts";
+import type { ConfigInput } from "../cli/load_config.ts";
 import { type ConnectionValues, defaultServer, type PcpClientDeps, socketPath } from "./connect.ts";
 
 export const LOCAL_LOGIN_NOTE = `Without -h, -p, -U, -W or $PCPPASSFILE, uses the login that "pgpool init" wrote to the current or the
@@ -68,6 +69,13 @@ export async function requireSameInstance(port: number, env: Environment): Promi
   );
 }
 
+/** False if PGPOOL_PARAMS_PORT selects another instance than that of the file. */
+export async function isSelected(configFile: string): Promise<boolean> {
+  const { PGPOOL_PARAMS_PORT } = process.env;
+  if (!PGPOOL_PARAMS_PORT) return true;
+  return (await readConfig(configFile, { overrides: [] })).port === Number(PGPOOL_PARAMS_PORT);
+}
+
 const passfileOf = (configFile: string): string => join(dirname(configFile), "pcppass");
 
 function isReadable(path: string): boolean {
@@ -83,19 +91,19 @@ function isReadable(path: string): boolean {
  * The pgpool.conf of the current or the default directory, if `pgpool init` wrote a login there.
  * Another user's files are skipped, so that ~/.pcppass still applies.
  */
-const findInitConfig = (): string | undefined =>
+export const findInitConfig = (): string | undefined =>
   [".", defaultConfigDir()]
     .map((directory) => resolve(directory, "pgpool.conf"))
     .find((file) => isReadable(file) && isReadable(passfileOf(file)));
 
 /** @throws ConfigError if `configFile` is unreadable */
-async function readConfig(configFile: string): Promise<Config> {
+export async function readConfig(configFile: string, input?: ConfigInput): Promise<Config> {
   // Loaded on demand, because most calls have explicit options and must start quickly.
   const { examineConfig } = await import("../../core/config/load.ts");
   const { configSource, unreadableFile } = await import("../cli/load_config.ts");
   const unreadable = unreadableFile(configFile);
   if (unreadable !== undefined) throw unreadable;
-  return examineConfig(configSource(configFile)).config;
+  return examineConfig(configSource(configFile, input)).config;
 }
 
 async function localLogin(configFile: string): Promise<LocalLogin> {

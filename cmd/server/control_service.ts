@@ -6,11 +6,9 @@ import { createServer, type Socket } from "node:net";
 import { basename, join } from "node:path";
 import { createInterface } from "node:readline";
 import { z } from "zod";
-import { PgpoolError } from "../../core/base/errors.ts";
 import type { Log } from "../../core/base/ports.ts";
-import { toErrorResponse } from "../../core/wire/backend.ts";
 import { encodeText } from "../../core/wire/text.ts";
-import { handleConsoleQuery } from "../../pcp/console.ts";
+import { respondToOwner } from "../../pcp/console.ts";
 import type { PcpServices } from "../../pcp/services.ts";
 import { reasonOf } from "../../proxy/server/connection.ts";
 import { nodeTransport } from "../../proxy/transport/node.ts";
@@ -109,12 +107,7 @@ export class ControlService {
     const request = requestSchema.parse(JSON.parse(line));
     if (request.kind !== "console")
       return request.kind === "identify" ? identity : this.#describe();
-    const operator = { isReadOnly: false, signal };
-    const messages = await handleConsoleQuery(request.command, operator, this.#services).catch(
-      (error: unknown) =>
-        toErrorResponse(error instanceof PgpoolError ? error : new PgpoolError(reasonOf(error))),
-    );
-    return Buffer.from(messages).toString("base64");
+    return await respondToOwner(request.command, this.#services, signal);
   }
 }
 

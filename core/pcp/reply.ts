@@ -35,13 +35,14 @@ export const encodeTexts = (typeCode: string, texts: readonly string[] = []): Ui
     for (const text of texts) body.cstring(text);
   });
 
-type ArrayKind = "node_info" | "process_info" | "pool_status" | "statements" | "blocked_statements";
+type ArrayKind = keyof typeof arrays;
 const arrays = {
   node_info: { typeCode: "i", tag: "NodeInfo" },
   process_info: { typeCode: "p", tag: "ProcessInfo" },
   pool_status: { typeCode: "b", tag: "ProcessConfig" },
   statements: { typeCode: "u", tag: "Statement" },
   blocked_statements: { typeCode: "k", tag: "Block" },
+  console_query: { typeCode: "q", tag: "Messages" },
 } as const;
 
 /** Yields the frames of an array: its size, its records, and the end. */

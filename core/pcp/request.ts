@@ -53,6 +53,8 @@ const argumentCodes = {
   W: "watchdog_info",
   /** Extension. As an option of promote_node, other servers would ignore it and switch over. */
   Y: "switchover_dry_run",
+  /** Extension: any console command. The records are its PostgreSQL messages, in base64. */
+  q: "console_query",
 } as const;
 type ArgumentKind = (typeof argumentCodes)[keyof typeof argumentCodes];
 

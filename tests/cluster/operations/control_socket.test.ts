@@ -1,6 +1,6 @@
 /** `doctor`, `pcp` and `console` beside a pgpool that was started from URLs. */
 import { expect } from "bun:test";
-import { readdirSync, statSync, symlinkSync, writeFileSync } from "node:fs";
+import { appendFileSync, readdirSync, statSync, symlinkSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import {
   eventually,
@@ -26,8 +26,8 @@ async function prepare(scope: Scope) {
   await primary.createRole("app", login.password);
   const env = { PGPOOL_RUN_DIR: scope.makeDir("run") };
   const url = `postgres://app:s3cret@127.0.0.1:${primary.port}/test`;
-  const run = (args: readonly string[], more = {}, stdin = "") =>
-    runCommand([binary, ...args], { owner, env: { ...env, ...more }, cwd: "/", stdin });
+  const run = (args: readonly string[], more = {}, stdin = "", cwd = "/") =>
+    runCommand([binary, ...args], { owner, env: { ...env, ...more }, cwd, stdin });
   const serve = async (args: readonly string[] = [], more = {}) => {
     const port = await freePort();
     const server = scope.start({
@@ -102,6 +102,66 @@ test("several instances are selected by port, and a killed one is ignored", asyn
   expect((await run(["console", "SHOW POOLS"])).stderr).toContain("found no running pgpool");
   await serve();
   expect(readdirSync(directory)).toHaveLength(2);
+});
+
+test("check and reload work after a start from URLs", async () => {
+  await using scope = new Scope();
+  const { run, serve } = await prepare(scope);
+  const pools = join(scope.dir, "pools.ini");
+  writeFileSync(pools, "[databases]\ntest =\n");
+  await serve([`-cpools_file=${pools}`]);
+  writeFileSync(pools, "[databases]\ntest = pool_size=many\n");
+  for (const command of ["check", "reload"]) {
+    const { code, stdout, stderr } = await run([command]);
+    expect([code, stdout + stderr]).toEqual([1, expect.stringContaining("pool_size must be")]);
+  }
+  writeFileSync(pools, "[databases]\ntest = pool_size=37 ; a comment\n");
+  expect(await run(["check", "--connect"])).toMatchObject({
+    code: 0,
+    stdout: expect.stringContaining("configuration: no errors"),
+  });
+  expect(await run(["reload"])).toMatchObject({ code: 0, stdout: "", stderr: "" });
+  expect((await run(["console", "SHOW DATABASES"])).stdout).toMatch(/\| +37 +\|/);
+});
+
+test("a block survives a restart from URLs", async () => {
+  await using scope = new Scope();
+  const { run, serve } = await prepare(scope);
+  const env = { STATE_DIRECTORY: scope.makeDir("state") };
+  const { server, port } = await serve([], env);
+  await run(["console", "BLOCK_STATEMENT 0123456789abcdef FORCE"]);
+  await server.stop("SIGKILL");
+  await serve([`-cport=${port}`], env);
+  expect((await run(["console", "SHOW BLOCKED_STATEMENTS"])).stdout).toContain("0123456789abcdef");
+});
+
+test("in init's directory, the commands need no options and ignore another instance", async () => {
+  await using scope = new Scope();
+  const { url, run, serve } = await prepare(scope);
+  const [cwd, port] = [scope.makeDir("conf"), await freePort()];
+  const here = (...args: string[]) => run(args, {}, "", cwd);
+  expect(await here("init", "-d", cwd, `-cport=${port}`, url)).toMatchObject({ code: 0 });
+  const other = await serve();
+  scope.defer(async () => void (await here("-f", "pgpool.conf", "-mi", "stop")));
+  expect(await here("-f", "pgpool.conf")).toMatchObject({ code: 0 });
+
+  appendFileSync(join(cwd, "pgpool.conf"), 'default_pool_size = "37"\n');
+  expect((await here("check")).stdout).toContain(`${cwd}/pgpool.conf: no errors`);
+  expect(await here("reload")).toMatchObject({ code: 0 });
+  expect((await here("console", "SHOW CONFIG")).stdout).toMatch(/default_pool_size +\| 37/);
+  expect(await run(["console"], {}, "PAUSE\nRESUME\nbogus\n", cwd)).toMatchObject({
+    code: 1,
+    stdout: "PAUSE\nRESUME\n",
+    stderr: expect.stringContaining("ERROR:  invalid command 'bogus'"),
+  });
+  const selected = { PGPOOL_PARAMS_PORT: String(other.port) };
+  const { stdout } = await run(["console", "SHOW CONFIG"], selected, "", cwd);
+  expect(stdout).toContain(`| ${other.port} `);
+  expect(await here("-mf", "stop")).toMatchObject({ code: 0 });
+  expect(await here("console", "SHOW POOLS")).toMatchObject({
+    code: 1,
+    stderr: expect.stringContaining("connection to socket"),
+  });
 });
 
 test("doctor logs in through an alias if the pools file lists only that", async () => {
