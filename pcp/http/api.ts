@@ -19,12 +19,13 @@ import {
 } from "../../core/pcp/json.ts";
 import { type PcpReply, ReplyReader } from "../../core/pcp/reply.ts";
 import { statementReport, statementsQuery } from "../../core/reports/view/statement_report.ts";
-import { executePcpCommand, type PcpCommand } from "../commands.ts";
+import { executePcpCommand, type PcpCommand, requireRunning } from "../commands.ts";
 import type { PcpServices } from "../services.ts";
 import { overviewOf, sessionsOf } from "./overview.ts";
 import {
   type Action,
   actions,
+  attachInput,
   type Blocks,
   description,
   type GetEndpoint,
@@ -124,7 +125,12 @@ async function handlePost(
   if (!isSameOrigin(request)) return errorResponse(403, "cross-origin requests are not allowed");
   if (!Object.hasOwn(actions, name)) return notFound(name);
   const action = actions[name as keyof typeof actions] as Action;
-  const command = action.request(action.input.parse(await bodyOf(request))) as PcpCommand;
+  const body = await bodyOf(request);
+  const command = action.request(action.input.parse(body)) as PcpCommand;
+  if (name === "attach_node") {
+    const { node_id, force } = attachInput.parse(body);
+    if (!force) await requireRunning(services, node_id);
+  }
   if (name === "promote_node") {
     const response = await responseTo(command, services);
     return json(promotionJson(response, command.kind === "switchover_dry_run"));

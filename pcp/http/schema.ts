@@ -106,8 +106,12 @@ const duration = z
 const peers = z.boolean().default(false).describe("also on all peers");
 const gracefully = z.boolean().default(false).describe("drain open transactions first");
 
+export const attachInput = nodeInput.extend({
+  force: z.boolean().default(false).describe("even if its server is down"),
+});
+
 export const actions = {
-  attach_node: action("attach a node", nodeInput, ({ node_id }) => ({
+  attach_node: action("attach a node", attachInput, ({ node_id }) => ({
     kind: "attach_node",
     argument: String(node_id),
   })),
