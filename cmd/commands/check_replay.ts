@@ -1,7 +1,8 @@
 /** Finds standbys whose WAL replay is paused, with any failover method. */
 import { isUsed } from "../../core/config/schema.ts";
 import type { Advice } from "../../core/failover/diagnosis/diagnosis.ts";
-import { pauseMessage, replayPause } from "../../core/failover/replication/paused_replay.ts";
+import { describeFault } from "../../core/failover/diagnosis/faults.ts";
+import { replayPause } from "../../core/failover/replication/paused_replay.ts";
 import { isInRecovery, srCheckLogin } from "../../proxy/failover/health/probes.ts";
 import { queryReplayState } from "../../proxy/failover/replication/replay_monitor.ts";
 import { type ProbeDeps, withBackend } from "../../proxy/server/connection.ts";
@@ -26,7 +27,10 @@ export async function checkReplay(deps: ProbeDeps): Promise<readonly Advice[]> {
   return servers.flatMap(({ backend, state }): readonly Advice[] => {
     const pause = replayPause(state, primary?.state);
     if (pause === undefined) return [];
-    const impact = backend.failover_priority === 0 ? "configuration" : "failover";
-    return [{ impact, message: pauseMessage(backend.id, pause), fix: pause.hint }];
+    const { cause, hint: fix } = pause;
+    const mayBePromoted = backend.failover_priority !== 0;
+    return [
+      { ...describeFault({ kind: "replay_paused", node: backend.id, cause, mayBePromoted }), fix },
+    ];
   });
 }

@@ -18,6 +18,7 @@ import type { DatabaseEntry } from "../../core/config/pools/pools_file.ts";
 import { serverOf } from "../../core/config/pools/resolve.ts";
 import { type BackendConfig, type Config, isUsed } from "../../core/config/schema.ts";
 import type { Advice } from "../../core/failover/diagnosis/diagnosis.ts";
+import { describeFault } from "../../core/failover/diagnosis/faults.ts";
 import { FOREIGN_SERVER_HINT } from "../../core/failover/servers/foreign_server.ts";
 import { hintFor } from "../../proxy/auth/auth_query.ts";
 import { applyRoleSearchPath } from "../../proxy/auth/search_path.ts";
@@ -68,10 +69,9 @@ export async function checkForeignServers(deps: ProbeDeps): Promise<readonly Fin
   if (mode !== "streaming_replication" || user === "" || backends.filter(isUsed).length < 2)
     return [];
   const { foreign } = await surveyServers(deps, new AbortController().signal);
-  return [...foreign].map(([node, why]) => ({
+  return [...foreign].map(([node, reason]) => ({
     severity: "ERROR",
-    impact: "data",
-    message: `${backendName(deps.addressOf(node))} does not replicate the primary: ${why}`,
+    ...describeFault({ kind: "foreign", name: backendName(deps.addressOf(node)), reason }),
     hint: FOREIGN_SERVER_HINT,
   }));
 }

@@ -5,13 +5,9 @@ import { dirname } from "node:path";
 import { type NodeId, replicates } from "../../core/base/state.ts";
 import { looksLikeUrl } from "../../core/config/connection_url.ts";
 import { type BackendConfig, type Config, isUsed } from "../../core/config/schema.ts";
-import {
-  type Advice,
-  diagnose,
-  type Impact,
-  sortBySeverity,
-} from "../../core/failover/diagnosis/diagnosis.ts";
+import { type Advice, diagnose, sortBySeverity } from "../../core/failover/diagnosis/diagnosis.ts";
 import { type LockReport, lockAdvice } from "../../core/failover/diagnosis/lock_chains.ts";
+import { verdictOf } from "../../core/failover/diagnosis/verdict.ts";
 import { readLockReport, traceToPrimary } from "../../proxy/failover/health/lock_queries.ts";
 import { type InternalLogin, type ProbeDeps, withBackend } from "../../proxy/server/connection.ts";
 import { workDirectory } from "../cli/default_paths.ts";
@@ -94,7 +90,7 @@ user sees in SHOW pool_statements. Advice on isolation work covers about the las
     // Several checks report an unreachable server.
     const advice = sortBySeverity([...new Map(found.map((each) => [each.message, each])).values()]);
     call.out(values.json ? formatAdviceJson(advice) : formatAdvice(advice));
-    return advice.some(({ impact }) => isSerious(impact)) ? 1 : 0;
+    return verdictOf(advice) === "ok" ? 0 : 1;
   },
 });
 
@@ -106,8 +102,6 @@ function urlUsageError(options: Options, operands: readonly string[]): string | 
   if (options["config-file"] !== undefined) return "a URL cannot be combined with -f";
   return undefined;
 }
-
-const isSerious = (impact: Impact): boolean => ["outage", "data", "failover"].includes(impact);
 
 async function runChecks(
   files: ServerFiles,

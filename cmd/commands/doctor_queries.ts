@@ -1,6 +1,7 @@
 /** The queries of `pgpool doctor` about a PostgreSQL server. They need no privileges. */
 import { BackendRefused } from "../../core/auth/client.ts";
 import type { ServerInfo } from "../../core/failover/diagnosis/diagnosis.ts";
+import { isStreaming } from "../../proxy/failover/health/probes.ts";
 import type { Backend } from "../../proxy/server/backend.ts";
 import { queryRows } from "../../proxy/server/backend_query.ts";
 
@@ -18,7 +19,6 @@ const SERVER_INFO_QUERY = `
          current_setting('hot_standby_feedback')`;
 
 const SYSTEM_ID_QUERY = "SELECT system_identifier FROM pg_control_system()";
-const WAL_RECEIVER_QUERY = "SELECT EXISTS (SELECT FROM pg_stat_wal_receiver)";
 const REPLAY_LAG_QUERY = `
   SELECT extract(epoch FROM now() - pg_last_xact_replay_timestamp())
   WHERE pg_last_wal_receive_lsn() <> pg_last_wal_replay_lsn()`;
@@ -43,7 +43,7 @@ export async function readServerInfo(server: Backend, name: string): Promise<Ser
     walLevel: row[8] ?? "",
     hotStandbyFeedback: row[9] === "on",
     systemId: await optionalValue(server, SYSTEM_ID_QUERY),
-    isReceivingWal: inRecovery && (await optionalValue(server, WAL_RECEIVER_QUERY)) !== "f",
+    isReceivingWal: inRecovery && (await isStreaming(server)) !== false,
     delaySeconds: inRecovery ? Number((await optionalValue(server, REPLAY_LAG_QUERY)) ?? 0) : 0,
   };
 }

@@ -8,6 +8,7 @@ import { isFailoverExternal } from "../../core/config/external_failover.ts";
 import { examineConfig } from "../../core/config/load.ts";
 import type { Config } from "../../core/config/schema.ts";
 import type { Advice } from "../../core/failover/diagnosis/diagnosis.ts";
+import { describeFault } from "../../core/failover/diagnosis/faults.ts";
 import type { StatementBlock } from "../../core/reports/console/statement_blocks.ts";
 import { decodeBackend, errorField } from "../../core/wire/backend.ts";
 import { frameOf } from "../../core/wire/frame.ts";
@@ -134,24 +135,17 @@ function stateAdvice(
     config.backend_clustering_mode === "streaming_replication" && config.cluster_source === "static"
       ? '\nTo make an old primary a standby, run "pgpool rejoin -D DATADIR --application-name NAME URL" on its host.'
       : "";
-  const advice = detached.map(
-    (node): Advice =>
-      node.byOperator
-        ? {
-            impact: "note",
-            message: `${backendName(node)} was detached by an operator`,
-            fix: reattachHint(node, config, hasControlSocket),
-          }
-        : {
-            impact: "failover",
-            message: `${backendName(node)} is detached in the running pgpool`,
-            fix: `See the pgpool log for the cause. ${reattachHint(node, config, hasControlSocket)}${rejoinHint}`,
-          },
-  );
+  const advice = detached.map((node): Advice => {
+    const { byOperator } = node;
+    const hint = reattachHint(node, config, hasControlSocket);
+    return {
+      ...describeFault({ kind: "detached", name: backendName(node), byOperator }),
+      fix: byOperator ? hint : `See the pgpool log for the cause. ${hint}${rejoinHint}`,
+    };
+  });
   if (!acceptsWrites) {
     advice.push({
-      impact: "outage",
-      message: "the running pgpool has no backend that accepts writes",
+      ...describeFault({ kind: "no_writable_node" }),
       fix: "Start and attach the primary, or promote a standby.",
     });
   }

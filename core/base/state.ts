@@ -77,6 +77,8 @@ export type BackendNode = {
   readonly isUnreachable?: true | undefined;
   /** It is the primary, and its WAL writes hang. Only monitored with built-in promotion. */
   readonly isWalStalled?: boolean;
+  /** The result of the last streaming replication check, if it was bad. Only for reports. */
+  readonly checkFault?: "check_failed" | "not_streaming" | undefined;
   /** Why its WAL replay is paused. */
   readonly replayPause?: string | undefined;
   readonly replicationState: string;

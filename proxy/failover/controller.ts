@@ -45,6 +45,7 @@ export type NodeReport = Pick<
   | "isUnhealthy"
   | "isUnreachable"
   | "isWalStalled"
+  | "checkFault"
   | "replayPause"
   | "delay"
   | "delayByTime"
@@ -301,6 +302,7 @@ export class Controller {
       replicationState: "",
       replicationSyncState: "",
       isUnhealthy: undefined,
+      checkFault: undefined,
       delay,
     } as const;
   }

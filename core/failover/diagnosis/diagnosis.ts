@@ -5,6 +5,7 @@ import { limitsAllModes } from "../../config/pool_limits.ts";
 import { type Config, isUsed } from "../../config/schema.ts";
 import { promotesInternally } from "../promotion/promotion_limits.ts";
 import { FEEDBACK_HINT, feedbackWarning, receivesReads } from "../replication/standby_feedback.ts";
+import { describeFault } from "./faults.ts";
 
 /** In descending order of severity. */
 const impacts = [
@@ -67,8 +68,9 @@ export function diagnose(config: Config, servers: readonly ServerInfo[]): readon
   return sortBySeverity(advice);
 }
 
-export const sortBySeverity = (advice: readonly Advice[]): readonly Advice[] =>
-  advice.toSorted((a, b) => impacts.indexOf(a.impact) - impacts.indexOf(b.impact));
+export const sortBySeverity = <T extends Pick<Advice, "impact">>(
+  advice: readonly T[],
+): readonly T[] => advice.toSorted((a, b) => impacts.indexOf(a.impact) - impacts.indexOf(b.impact));
 
 const isStreamingMode = ({ backend_clustering_mode: mode }: Config): boolean =>
   mode === "streaming_replication";
@@ -80,7 +82,6 @@ function rolesAdvice(config: Config, servers: readonly ServerInfo[]): readonly A
   if (!isStreamingMode(config) || servers.length === 0) return [];
   const advice: Advice[] = [];
   const primaries = servers.filter(({ inRecovery }) => !inRecovery);
-  const names = primaries.map(({ name }) => name).join(" and ");
   if (primaries.length === 0) {
     advice.push({
       impact: "outage",
@@ -90,8 +91,7 @@ function rolesAdvice(config: Config, servers: readonly ServerInfo[]): readonly A
   }
   if (new Set(primaries.map(({ startedAt }) => startedAt)).size > 1) {
     advice.push({
-      impact: "data",
-      message: `split brain: ${names} are primaries`,
+      ...describeFault({ kind: "split_brain", names: primaries.map(({ name }) => name) }),
       fix: 'Keep the one with the correct data. Stop the others, and run "pgpool rejoin -D DATADIR --application-name NAME URL" on their hosts.',
     });
   }
@@ -158,8 +158,7 @@ function serverAdvice(config: Config, server: ServerInfo): readonly Advice[] {
   if (isStreamingMode(config) && server.inRecovery) {
     if (!server.isReceivingWal) {
       advice.push({
-        impact: "failover",
-        message: `${name} is a standby that is not streaming WAL`,
+        ...describeFault({ kind: "not_streaming", name }),
         fix: `Check its log, its primary_conninfo, and the primary's pg_hba.conf. If it has diverged, stop it and run "pgpool rejoin -D DATADIR --application-name NAME URL" on its host.`,
       });
     } else if (server.delaySeconds > DELAY_TOLERANCE_SECONDS) {

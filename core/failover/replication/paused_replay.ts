@@ -48,5 +48,5 @@ export function replayPause(
   };
 }
 
-export const pauseMessage = (node: NodeId, { cause }: ReplayPause): string =>
+export const pauseMessage = (node: NodeId, { cause }: Pick<ReplayPause, "cause">): string =>
   `WAL replay is paused on node ${node}: ${cause}`;

@@ -1,6 +1,7 @@
 /** Recent cluster events, derived by comparing consecutive snapshots. */
 
-import { type BackendNode, type ClusterState, changeOf, type NodeId } from "../../base/state.ts";
+import { type ClusterState, changeOf, isLive, type NodeId, roleOf } from "../../base/state.ts";
+import { describeFault, faultOf, nodeName } from "../../failover/diagnosis/faults.ts";
 
 export type ClusterEvent = {
   /** Milliseconds since the epoch. */
@@ -10,7 +11,7 @@ export type ClusterEvent = {
   readonly text: string;
   /** Such as a failed health check or an operator command. */
   readonly cause?: string | undefined;
-  /** A node went out of service, or another node became the primary. */
+  /** A node failed, the primary was detached, or another node became the primary. */
   readonly isFailover?: boolean;
 };
 
@@ -24,18 +25,32 @@ export function eventsBetween(
   for (const node of after.nodes) {
     const oldStatus = before.nodes[node.id]?.status;
     if (oldStatus === node.status) continue;
-    const text = `${nameOf(node)} is ${node.status}${oldStatus === undefined ? "" : `, was ${oldStatus}`}`;
+    const text = `${nodeName(node)} is ${node.status}${oldStatus === undefined ? "" : `, was ${oldStatus}`}`;
     events.push({ at, node: node.id, text });
   }
   if (before.primary !== after.primary) {
     const primary = after.primary === undefined ? undefined : after.nodes[after.primary];
-    const text = primary === undefined ? "no primary" : `${nameOf(primary)} is the primary`;
+    const text = primary === undefined ? "no primary" : `${nodeName(primary)} is the primary`;
     events.push({ at, node: after.primary, text });
   }
   return events;
 }
 
-const nameOf = ({ id, hostname, port }: BackendNode): string => `node ${id} (${hostname}:${port})`;
+/** Faults of attached nodes that began or ended. A change of status or primary resets them. */
+function faultEvents(
+  before: ClusterState,
+  after: ClusterState,
+  at: number,
+): readonly ClusterEvent[] {
+  return after.nodes.filter(isLive).flatMap((node) => {
+    const old = before.nodes[node.id];
+    const fault = faultOf(after, node);
+    if (fault?.kind === (old && faultOf(before, old))?.kind) return [];
+    if (fault !== undefined) return { at, node: node.id, text: describeFault(fault).message };
+    const isReset = old?.status !== node.status || before.primary !== after.primary;
+    return isReset ? [] : { at, node: node.id, text: `${nodeName(node)} is healthy again` };
+  });
+}
 
 const EVENTS_MAX = 50;
 
@@ -73,12 +88,14 @@ export class EventHistory {
     const previous = this.#lastPrimary;
     this.#lastPrimary = state.primary ?? previous;
     const hasNewPrimary = previous !== undefined && previous !== this.#lastPrimary;
-    const isFailover = hasNewPrimary || lost.length > 0;
-    const events = eventsBetween(this.#state, state, at).map((event) => ({
-      ...event,
-      cause,
-      isFailover,
-    }));
+    const isPlanned = (id: NodeId) =>
+      state.nodes[id]?.isRetired === true &&
+      ["standby", "replica"].includes(roleOf(this.#state, id));
+    const isFailover = hasNewPrimary || !lost.every(isPlanned);
+    const events = [
+      ...eventsBetween(this.#state, state, at).map((event) => ({ ...event, cause, isFailover })),
+      ...faultEvents(this.#state, state, at),
+    ];
     const { lostNodes, primaries } = this.#changes;
     this.#changes = {
       lostNodes: lostNodes + lost.length,

@@ -182,7 +182,7 @@ export const summarySchema = z.object({
         node_id: count.nullable(),
         text: z.string(),
         cause: z.string().nullable(),
-        failover: z.boolean().describe("a node went out of service, or the primary changed"),
+        failover: z.boolean().describe("a node failed, or the primary was detached or replaced"),
       }),
     )
     .readonly()

@@ -84,6 +84,8 @@ export type NodeProbe = Omit<RoleReport, "streamsFrom"> & {
     | undefined;
   /** For a standby: hot_standby_feedback is known to be off. */
   readonly lacksFeedback?: boolean;
+  /** For a standby: its WAL receiver is known not to stream. */
+  readonly isDisconnected?: boolean;
   readonly replayState?: ReplayState | undefined;
   /** The first error of a query that the role does not depend on. */
   readonly error?: BackendRefused | undefined;
@@ -188,6 +190,7 @@ export async function probeNode(
           replay,
           replayState: await queryReplayState(backend),
           lacksFeedback: row?.[2] === "off",
+          isDisconnected: lsn !== undefined && (await isStreaming(backend)) === false,
           identity: identity && { ...identity, systemIdentifier },
           standbys: new Map(),
           source: sourceOf(receiver),
@@ -230,6 +233,16 @@ export async function isInRecovery(backend: Backend): Promise<boolean> {
 const streamingSql = `SELECT EXISTS (SELECT
   FROM pg_catalog.pg_stat_wal_receiver WHERE pid IS NOT NULL AND COALESCE(status, 'streaming') = 'streaming')`;
 
+/** Undefined if the server refuses the query, as some managed services do. */
+export async function isStreaming(backend: Backend): Promise<boolean | undefined> {
+  try {
+    return (await queryRows(backend, streamingSql))[0]?.[0] === "t";
+  } catch (error) {
+    if (error instanceof BackendRefused) return undefined;
+    throw error;
+  }
+}
+
 type Role = { readonly result: ProbedRole; readonly lineage?: Lineage | undefined };
 
 /** Returns undefined if the server is unreachable. */
@@ -242,8 +255,9 @@ async function probeRole(
   try {
     return await withBackend(deps, node, srCheckLogin(deps.config()), limit, async (backend) => {
       if (await isInRecovery(backend)) {
-        const [row] = await queryRows(backend, streamingSql).catch(() => []);
-        return { result: row?.[0] === "t" ? "streaming" : "standby" };
+        return {
+          result: (await isStreaming(backend).catch(() => false)) ? "streaming" : "standby",
+        };
       }
       return { result: "primary", lineage: await lineageOf(backend).catch(() => undefined) };
     });
@@ -785,8 +799,10 @@ export class StreamingCheck {
   /** Clears the stale role of servers that did not respond. */
   #clearUnreachable({ nodes }: ClusterState, reports: readonly NodeProbe[]): void {
     const unreachable = nodes.filter(({ id }) => !reports.some(({ node }) => node === id));
+    const checkFault = this.#ports.deps.config().sr_check_user === "" ? undefined : "check_failed";
     for (const node of unreachable) {
-      if (isLive(node)) this.#ports.controller.report(node.id, { serverRole: "unknown" });
+      if (isLive(node))
+        this.#ports.controller.report(node.id, { serverRole: "unknown", checkFault });
     }
   }
 
@@ -836,6 +852,7 @@ export class StreamingCheck {
       controller.report(node, {
         serverRole,
         isForeign: isForeign || undefined,
+        checkFault: lags && this.#isOn && result.isDisconnected ? "not_streaming" : undefined,
         ...(result.identity && { identity: result.identity }),
         isSuperseded: primaryReport
           ? supersedes(primaryReport.lineage, lineage) || this.#missingCommits.has(node)

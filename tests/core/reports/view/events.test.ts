@@ -5,7 +5,7 @@ import { AT, cluster } from "../views.ts";
 
 const one = nodeId(1);
 
-test("only status and primary changes create events", () => {
+test("status and primary changes create events, but lag does not", () => {
   const lagging = withNode(cluster, one, { delay: 9 }, AT);
   expect(eventsBetween(cluster, lagging, AT)).toEqual([]);
   const down = withPrimary(withNode(cluster, one, { status: "down" }, AT), one);
@@ -50,4 +50,24 @@ test("a detached node and a new primary are failovers, but an attached node is n
   history.record(cluster, AT);
   history.record(withPrimary(cluster, one), AT);
   expect(history.events.map(({ isFailover }) => isFailover)).toEqual([true, false, true]);
+});
+
+test("an operator's detach is a failover only for the primary", () => {
+  const marks = [one, nodeId(0)].map((id) => {
+    const history = new EventHistory(cluster);
+    history.record(withNode(cluster, id, { status: "down", isRetired: true }, AT), AT);
+    return history.events.map(({ isFailover }) => isFailover);
+  });
+  expect(marks).toEqual([[false], [true]]);
+});
+
+test("a fault is reported when it begins and when it ends", () => {
+  const history = new EventHistory(cluster);
+  const faulty = withNode(cluster, one, { checkFault: "not_streaming" }, AT);
+  for (const state of [faulty, withNode(faulty, one, { delay: 9 }, AT), cluster])
+    history.record(state, AT);
+  expect(history.events.map(({ text }) => text)).toEqual([
+    "node 1 (127.0.0.1:25002) is a standby that is not streaming WAL",
+    "node 1 (127.0.0.1:25002) is healthy again",
+  ]);
 });

@@ -1,0 +1,45 @@
+/** The overall verdict: the exit code of `pgpool doctor`, and the header of the dashboard. */
+
+import { type BackendNode, type ClusterState, isLive, type NodeId } from "../../base/state.ts";
+import type { Config } from "../../config/schema.ts";
+import { diagnose, type Impact, sortBySeverity } from "./diagnosis.ts";
+import { describeFault, type Fault, faultOf, hasWritableNode, nodeName } from "./faults.ts";
+
+export const verdicts = ["ok", "warning", "critical"] as const;
+export type Verdict = (typeof verdicts)[number];
+
+export function verdictOf(findings: readonly { readonly impact: Impact }[]): Verdict {
+  if (findings.some(({ impact }) => impact === "outage" || impact === "data")) return "critical";
+  return findings.some(({ impact }) => impact === "failover") ? "warning" : "ok";
+}
+
+export type ClusterFinding = {
+  readonly kind: Fault["kind"] | "configuration";
+  readonly node: NodeId | undefined;
+  readonly impact: Impact;
+  readonly message: string;
+};
+
+/** What a running pgpool knows without querying a server, most severe first. */
+export function clusterFindings(
+  cluster: ClusterState,
+  config: Config,
+  isDetachedByOperator: (node: BackendNode) => boolean,
+): readonly ClusterFinding[] {
+  const findings: ClusterFinding[] = [];
+  const add = (fault: Fault | undefined, node?: NodeId) => {
+    if (fault !== undefined) findings.push({ kind: fault.kind, node, ...describeFault(fault) });
+  };
+  if (!hasWritableNode(cluster)) add({ kind: "no_writable_node" });
+  for (const node of cluster.nodes) {
+    const { id, status } = node;
+    if (isLive(node)) add(faultOf(cluster, node, config.backends[id]?.failover_priority !== 0), id);
+    else if (status !== "unused")
+      add({ kind: "detached", name: nodeName(node), byOperator: isDetachedByOperator(node) }, id);
+  }
+  for (const { impact, message } of diagnose(config, [])) {
+    if (verdictOf([{ impact }]) !== "ok")
+      findings.push({ kind: "configuration", node: undefined, impact, message });
+  }
+  return sortBySeverity(findings);
+}
