@@ -198,7 +198,8 @@ function poolOf(
     minorVersion: identity.minor,
     useCount: set.useCount,
     connected: holder !== undefined,
-    applicationName: holder?.request?.applicationName ?? "",
+    applicationName:
+      client?.source.changedApplicationName ?? holder?.request?.applicationName ?? "",
     clientActivityAt: wallTime(engine, client?.idle.lastReceivedAt ?? holder?.startedAt ?? 0),
     tls: holder?.conn.tls?.version ?? "",
     loadBalanceNode: client?.session.router.loadBalanceNode,
@@ -268,7 +269,7 @@ function sharingClientOf(engine: Engine, client: Client, leases: ClientLeases): 
     pid: source.pid,
     database: request.pool.name,
     user: request.pool.clientUser,
-    applicationName: request.applicationName,
+    applicationName: source.changedApplicationName ?? request.applicationName,
     host: hostOf(conn.peer),
     port: portOf(conn.peer),
     connectedAt: wallTime(engine, client.startedAt),

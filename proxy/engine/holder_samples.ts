@@ -63,7 +63,7 @@ function holderOf(borrower: Borrower, budget: Budget): Holder {
     pinReason: state === "pinned" ? (leases?.state.pinReason ?? "") : "",
     hasOnlyRead: state === "idle_in_transaction" && couldBeLazy(borrower, borrower.host),
     application: printableLine(
-      forDisplay(request.applicationName),
+      source.changedApplicationName ?? forDisplay(request.applicationName),
       APPLICATION_LENGTH_MAX,
     ).toWellFormed(),
     query: last?.query ?? "",

@@ -12,6 +12,8 @@ const NO_NAME = "child";
 export class ClientSource implements LogSource, LogOwner {
   readonly processName = "CHILD";
   applicationName = NO_NAME;
+  /** Undefined until the session changes its application_name. */
+  changedApplicationName: string | undefined;
   pid: number;
   user: string | undefined;
   database: string | undefined;
@@ -32,7 +34,9 @@ export class ClientSource implements LogSource, LogOwner {
   /** Tracks application_name as reported by the primary. */
   onParameterStatus(frame: Uint8Array): void {
     const [name, value] = decodeText(frame.subarray(5)).split("\0");
-    if (name === "application_name") this.applicationName = value || NO_NAME;
+    if (name !== "application_name") return;
+    this.applicationName = value || NO_NAME;
+    this.changedApplicationName = value;
   }
 }
 
