@@ -1,7 +1,7 @@
 /** The interface between PCP and the rest of the program: data to show, and actions. cmd/ implements it. */
 
 import type { StopMode } from "../core/base/ports.ts";
-import type { NodeId } from "../core/base/state.ts";
+import type { BackendNode, NodeId } from "../core/base/state.ts";
 import type { PromoteOptions } from "../core/failover/transitions/control.ts";
 import type { PcpScope } from "../core/pcp/request.ts";
 import type { DatabaseAction, PeerCommand } from "../core/reports/console/command.ts";
@@ -49,6 +49,8 @@ export interface PcpServices {
   /** Oldest first. */
   events(): readonly ClusterEvent[];
   changes(): ClusterChanges;
+  /** Also knows the nodes that were detached before a restart. */
+  isDetachedByOperator(node: BackendNode): boolean;
   /** The last minutes, oldest first. Empty without http_port. */
   activity(): readonly ActivitySample[];
   /** Queries a server's role. Never rejects, and times out after a few seconds. */

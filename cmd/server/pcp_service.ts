@@ -61,6 +61,7 @@ export async function openPcpSockets(
 }
 
 export type PcpServiceDeps = {
+  readonly isDetachedByOperator: PcpServices["isDetachedByOperator"];
   readonly config: () => Config;
   readonly pcpFile: string;
   readonly clients: ClientService;
@@ -180,6 +181,7 @@ export function createPcpServices(deps: PcpServiceDeps): PcpServices {
     },
     activity: () => activity.samples,
     changes: () => history.changes,
+    isDetachedByOperator: deps.isDetachedByOperator,
     probe: (node) => probe(probeDeps, node),
     checkLocks: () => cluster.locks.check(),
     busyReason: () => {

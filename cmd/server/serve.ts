@@ -377,6 +377,8 @@ class Server {
     void blocks.restore(predecessor?.blocks);
     const upgrades: UpgradeRequests = this.#buildUpgrades(log, resources, proxy, control, blocks);
     const pcpDeps: PcpServiceDeps = {
+      isDetachedByOperator: ({ id }) =>
+        this.#runtimeState.current.detached.some((node) => node.id === id && node.byOperator),
       config: () => this.#config,
       pcpFile: this.#options.pcpFile,
       clients,

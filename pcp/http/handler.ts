@@ -114,6 +114,9 @@ async function authenticate(request: Request, deps: HttpDeps): Promise<HttpAcces
       return textResponse(500, error.detail ?? error.message);
     }
     await deps.authFailureDelay();
+    // After a 401, a browser would suspend the dashboard's requests behind a login prompt.
+    if (request.headers.get("sec-fetch-dest") === "empty")
+      return textResponse(403, "the PCP user name or password was rejected");
   }
   return textResponse(401, "authentication required: use a pcp.conf user or a bearer token", {
     "www-authenticate": 'Basic realm="pgpool", charset="UTF-8"',

@@ -1,10 +1,12 @@
 /** Builds the dashboard's overview and session list, as defined in schema.ts. */
 
 import { truncateBytes } from "../../core/base/truncate.ts";
+import { clusterFindings, verdictOf } from "../../core/failover/diagnosis/verdict.ts";
 import { redactPasswords } from "../../core/log/redact.ts";
 import { decodeWatchdogInfo } from "../../core/pcp/watchdog_info.ts";
 import { type Client, clientsOf, WAITING_FOR_SERVER } from "../../core/reports/view/clients.ts";
 import { summarize } from "../../core/reports/view/summary.ts";
+import type { StatusSummary } from "../../core/reports/view/summary_schema.ts";
 import type { AdminView } from "../../core/reports/view/view.ts";
 import type { PcpServices } from "../services.ts";
 import type { Overview, SessionRow, Sessions } from "./schema.ts";
@@ -12,10 +14,36 @@ import type { Overview, SessionRow, Sessions } from "./schema.ts";
 export async function overviewOf(services: PcpServices, now: number): Promise<Overview> {
   await services.refresh();
   const view = services.view();
+  const summary = summarize(view, now, services.events());
+  const findings = clusterFindings(view.cluster, view.config, services.isDetachedByOperator);
   return {
-    ...summarize(view, now, services.events()),
+    ...summary,
+    verdict: verdictOf(findings),
+    findings: findings.map((finding) => {
+      const { kind, node, message } = finding;
+      return { kind, node_id: node ?? null, verdict: verdictOf([finding]), message };
+    }),
+    blockers: blockersOf(view, summary),
     watchdog: view.config.use_watchdog ? await watchdogOf(services) : null,
   };
+}
+
+/** `heldSince` and the age of a transaction are each accurate to a second. */
+const AGE_TOLERANCE_MS = 2000;
+
+function blockersOf(view: AdminView, { locks, now }: StatusSummary): readonly SessionRow[] {
+  if (locks.length === 0) return [];
+  const isHead = ({ servers, heldSince = now }: Client) =>
+    locks.some(
+      ({ node_id, pid, transaction_seconds: age }) =>
+        servers.some((server) => server.node === node_id && server.pid === pid) &&
+        // Another client may have acquired the connection since the locks were checked.
+        now - heldSince + AGE_TOLERANCE_MS >= 1000 * (age ?? 0),
+    );
+  // The node IDs of a standalone server are unrelated, and a shared connection has no single owner.
+  return clientsOf(view)
+    .filter((client) => !client.server && !client.shareReason && isHead(client))
+    .map(rowOf);
 }
 
 async function watchdogOf(services: PcpServices): Promise<Overview["watchdog"]> {
@@ -47,6 +75,7 @@ export function sessionsOf(
     // Redaction is slow, so apply it only to statements that match.
     return (
       texts.some(matches) ||
+      client.servers.some((server) => matches(String(server.pid))) ||
       statements.some(({ text }) => matches(text) && matches(redactPasswords(text)))
     );
   };

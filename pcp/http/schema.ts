@@ -1,6 +1,7 @@
 /** Schemas of the JSON API. Types, validation, `GET /api` and the manual are derived from them. */
 
 import { z } from "zod";
+import { verdicts } from "../../core/failover/diagnosis/verdict.ts";
 import type { PcpRequest } from "../../core/pcp/request.ts";
 import { type CommandArguments, commandText } from "../../core/reports/console/command.ts";
 import { DURATION_PATTERN } from "../../core/reports/console/duration.ts";
@@ -218,19 +219,6 @@ export type ActionInput<N extends ActionName> = z.input<(typeof actions)[N]["inp
 
 const count = z.number();
 
-export const overviewSchema = summarySchema.extend({
-  watchdog: z
-    .object({
-      quorum: z.boolean(),
-      virtual_address: z.string(),
-      members: z
-        .array(z.object({ name: z.string(), hostname: z.string(), port: count, state: z.string() }))
-        .readonly(),
-    })
-    .nullable(),
-});
-export type Overview = z.infer<typeof overviewSchema>;
-
 const sessionSchema = z.object({
   client: count.describe("client ID (pool_pid)"),
   database: z.string(),
@@ -263,8 +251,32 @@ export const sessionsSchema = z.object({
 export type Sessions = z.infer<typeof sessionsSchema>;
 export type SessionRow = z.infer<typeof sessionSchema>;
 
+const verdict = z.enum(verdicts);
+export const overviewSchema = summarySchema.extend({
+  verdict: verdict.describe("`pgpool doctor` exits with 1 for a warning or worse"),
+  findings: z
+    .array(z.object({ kind: z.string(), node_id: count.nullable(), verdict, message: z.string() }))
+    .readonly()
+    .describe("from the periodic checks and the configuration, most severe first"),
+  blockers: z.array(sessionSchema).readonly().describe("the clients at the head of lock chains"),
+  watchdog: z
+    .object({
+      quorum: z.boolean(),
+      virtual_address: z.string(),
+      members: z
+        .array(z.object({ name: z.string(), hostname: z.string(), port: count, state: z.string() }))
+        .readonly(),
+    })
+    .nullable(),
+});
+export type Overview = z.infer<typeof overviewSchema>;
+
 export const sessionsQuery = z.strictObject({
-  search: z.string().max(200).default("").describe("substring to match in any text field"),
+  search: z
+    .string()
+    .max(200)
+    .default("")
+    .describe("substring to match in any text field or process ID"),
   limit: z.coerce.number().int().min(1).max(1000).default(100),
 });
 

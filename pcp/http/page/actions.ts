@@ -25,10 +25,22 @@ export const fetchHistory = (): Promise<History> => get("history") as Promise<Hi
 export const fetchStatements = (sort: StatementSort, limit: number): Promise<Statements> =>
   get(`statements?sort=${sort}&limit=${limit}`) as Promise<Statements>;
 
-async function get(path: string): Promise<unknown> {
-  return await read(
-    await fetch(`${location.origin}/api/${path}`, { signal: AbortSignal.timeout(10_000) }),
-  );
+const TIMEOUT_SECONDS = 10;
+
+const get = (path: string): Promise<unknown> =>
+  request(path, { signal: AbortSignal.timeout(1000 * TIMEOUT_SECONDS) });
+
+async function request(path: string, init: RequestInit): Promise<unknown> {
+  try {
+    return await read(await fetch(`${location.origin}/api/${path}`, init));
+  } catch (error) {
+    if (init.signal?.reason?.name === "TimeoutError")
+      throw new Error(`pgpool did not respond within ${TIMEOUT_SECONDS} seconds.`);
+    // Browsers report every network failure as a TypeError without a cause.
+    if (error instanceof TypeError)
+      throw new Error("Cannot connect to pgpool. It has stopped, or the network is down.");
+    throw error;
+  }
 }
 
 /** Resolves to the warnings of the action. */
@@ -39,7 +51,7 @@ async function post(
 ): Promise<readonly string[]> {
   const headers = { "content-type": "application/json" };
   const init = { method: "POST", headers, body: JSON.stringify(input), signal };
-  const document = await read(await fetch(`${location.origin}/api/${action}`, init));
+  const document = await request(action, init);
   return (document as { readonly warnings?: readonly string[] }).warnings ?? [];
 }
 
@@ -48,7 +60,10 @@ const messageOf = (error: unknown): string =>
 
 async function read(response: Response): Promise<unknown> {
   const isJson = response.headers.get("content-type")?.startsWith("application/json") === true;
-  if (!isJson) throw new Error((await response.text()).trim());
+  if (!isJson) {
+    const hint = response.status === 403 ? " Reload the page to log in." : "";
+    throw new Error(`Request failed: ${(await response.text()).trim()}.${hint}`);
+  }
   const document: unknown = await response.json();
   if (response.ok) return document;
   const { error } = document as {
@@ -61,6 +76,8 @@ export type Confirmation<N extends ActionName = ActionName> = {
   readonly title: string;
   /** Describes the effect of the action. */
   readonly text: string;
+  /** A consequence that the operator may not expect. */
+  readonly warning?: string;
   /** Shown below the text. `input` is read on confirmation, so it may depend on them. */
   readonly fields?: readonly HTMLElement[];
   readonly verb: string;
@@ -94,6 +111,7 @@ export function confirmAction<N extends ActionName>(
     h("div", { class: "bar" }, cancelButton, confirmButton),
   );
   cancelButton.focus();
+  if (confirmation.warning !== undefined) showWarnings([confirmation.warning]);
   if (confirmation.dryRunInput !== undefined) void dryRun();
 
   function showWarnings(warnings: readonly string[]): void {
@@ -162,14 +180,18 @@ async function progressOf({ action, input }: Confirmation): Promise<RecoveryProg
   }
 }
 
+type Details = readonly (readonly [name: string, value: Child])[];
+
+export const detailList = (details: Details): HTMLElement =>
+  h("dl", {}, ...details.flatMap(([name, value]) => [h("dt", {}, name), h("dd", {}, value)]));
+
 export function showDetails(
   title: string,
-  details: readonly (readonly [name: string, value: Child])[],
+  details: Details,
   buttons: readonly HTMLElement[] = [],
 ): void {
-  const entries = details.flatMap(([name, value]) => [h("dt", {}, name), h("dd", {}, value)]);
   const close = h("button", { type: "button", click: () => dialog.close() }, "Close");
-  showDialog(title, h("dl", {}, ...entries), h("div", { class: "bar" }, ...buttons, close));
+  showDialog(title, detailList(details), h("div", { class: "bar" }, ...buttons, close));
   close.focus();
 }
 

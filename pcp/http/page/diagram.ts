@@ -2,6 +2,7 @@
 
 import type { NodeSummary, Overview } from "../schema.ts";
 import { svg } from "./dom.ts";
+import { verdictTones } from "./header.ts";
 import { bytes, formatCount } from "./units.ts";
 
 const BOX = { width: 176, height: 76 } as const;
@@ -47,7 +48,7 @@ export function diagram(
   const primaryY = pgpoolRows * rowHeight;
   if (primaries.length > 0) edges.push(edge(`M${middle} ${primaryY - GAP.y}V${primaryY}`));
   rowPositions(primaries.length, width, primaryY).forEach((position, at) => {
-    boxes.push(nodeBox(primaries[at] as NodeSummary, position, rates, maxRate, onNode));
+    boxes.push(nodeBox(primaries[at] as NodeSummary, overview, position, rates, maxRate, onNode));
   });
   standbyRows.forEach((row, at) => {
     const y = (rows + at) * rowHeight;
@@ -65,7 +66,7 @@ export function diagram(
     edges.push(edge(`M${start} ${bus}H${end}`));
     row.forEach((node, index) => {
       edges.push(edge(`M${centers[index]} ${bus}V${y}`, !node.available));
-      boxes.push(nodeBox(node, positions[index] as Point, rates, maxRate, onNode));
+      boxes.push(nodeBox(node, overview, positions[index] as Point, rates, maxRate, onNode));
     });
   });
   return svg(
@@ -105,6 +106,13 @@ const statusClasses: { readonly [status: string]: string } = {
   unused: "",
 };
 
+const faultLabels: { readonly [kind: string]: string } = {
+  check_failed: "check failed",
+  not_streaming: "not streaming",
+  foreign: "foreign server",
+  split_brain: "second primary",
+};
+
 const statusText = ({ status, available }: NodeSummary): string =>
   !available && (status === "up" || status === "waiting") ? "unreachable" : status;
 
@@ -114,6 +122,7 @@ export const roleText = ({ role, available }: NodeSummary): string =>
 
 function nodeBox(
   node: NodeSummary,
+  { findings }: Overview,
   position: Point,
   rates: ReadonlyMap<number, number>,
   maxRate: number,
@@ -128,8 +137,11 @@ function nodeBox(
     event.preventDefault();
     onNode(node);
   };
-  const lag = role === "standby" ? ` · ${lagText(node)}` : "";
-  const label = `node ${node_id}, ${role}, ${hostname}:${port}, ${status}${lag}`;
+  const finding = node.available ? findings.find((each) => each.node_id === node_id) : undefined;
+  const detail = faultLabels[finding?.kind ?? ""] ?? (role === "standby" ? lagText(node) : "");
+  const state = detail === "" ? status : `${status} · ${detail}`;
+  const tone = finding ? verdictTones[finding.verdict] : (statusClasses[status] ?? "");
+  const label = `node ${node_id}, ${role}, ${hostname}:${port}, ${state}`;
   const attributes = {
     role: "button",
     tabindex: 0,
@@ -139,10 +151,10 @@ function nodeBox(
     keydown: open,
   };
   const bar = ((BOX.width - 72) * rate) / maxRate;
-  return box(position, statusClasses[status] ?? "", attributes, [
+  return box(position, tone, attributes, [
     text(`node ${node_id} · ${role}`, 20, "title"),
     text(truncate(`${hostname}:${port}`), 37, "small"),
-    text(`${status}${lag}`, 54, "small state"),
+    text(state, 54, "small state"),
     svg("rect", { class: "load", x: 14, y: BOX.height - 14, width: bar, height: 4, rx: 2 }),
     rate === 0 ? undefined : text(`${formatCount(rate)}/s`, 68, "small", BOX.width - 8),
   ]);

@@ -2,19 +2,20 @@
 
 import type { Overview } from "../schema.ts";
 import { showDetails } from "./actions.ts";
-import { byId, h, replaceContent } from "./dom.ts";
+import { byId, type Child, h, replaceContent } from "./dom.ts";
+import { terminateButton } from "./sessions.ts";
 import { duration, formatCount } from "./units.ts";
 import { badge, type Column, note, table } from "./widgets.ts";
 
 type Row = Overview["locks"][number];
 
-export function renderLocks({ locks }: Overview): void {
+export function renderLocks({ locks, blockers }: Overview, refresh: () => void): void {
   const chains = locks.filter(({ lock }) => lock !== null);
   const notes = locks.filter((row) => row.note !== null);
   byId("locks-section").hidden = locks.length === 0;
   replaceContent(
     byId("locks"),
-    chains.length === 0 ? undefined : table(columns, chains),
+    chains.length === 0 ? undefined : table(columnsOf(blockers, refresh), chains),
     ...notes.map((row) =>
       note(`Node ${row.node_id}${row.pid === null ? "" : `, process ${row.pid}`}: ${row.note}`),
     ),
@@ -40,7 +41,16 @@ function detailsButton(row: Row): HTMLElement {
   return h("button", { type: "button", "data-key": key, click }, row.lock ?? "");
 }
 
-const columns: readonly Column<Row>[] = [
+/** Only a client of this pgpool can be terminated here. For others, the statement is shown. */
+function endAction(row: Row, blockers: Overview["blockers"], refresh: () => void): Child {
+  if (row.terminate === null) return "";
+  const blocker = blockers.find(({ connections }) =>
+    connections.some(({ node_id, pid }) => node_id === row.node_id && pid === row.pid),
+  );
+  return blocker === undefined ? row.terminate : terminateButton(blocker, refresh);
+}
+
+const columnsOf = (blockers: Overview["blockers"], refresh: () => void): readonly Column<Row>[] => [
   { title: "Requested lock", kind: "sql", cell: detailsButton },
   { title: "Waiting", kind: "number", cell: ({ waiting }) => formatCount(waiting ?? 0) },
   { title: "Database", kind: "wide", cell: (row) => `${row.database ?? ""}, node ${row.node_id}` },
@@ -51,5 +61,5 @@ const columns: readonly Column<Row>[] = [
     kind: "number",
     cell: ({ transaction_seconds: age }) => (age === null ? "unknown" : duration(1000 * age)),
   },
-  { title: "To end it", kind: "action", cell: ({ terminate }) => terminate ?? "" },
+  { title: "To end it", kind: "action", cell: (row) => endAction(row, blockers, refresh) },
 ];

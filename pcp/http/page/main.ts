@@ -11,7 +11,8 @@ import {
 } from "./actions.ts";
 import { watchBlocks } from "./blocks.ts";
 import { diagram } from "./diagram.ts";
-import { byId, type Child, h, replaceContent } from "./dom.ts";
+import { byId, h, replaceContent } from "./dom.ts";
+import { renderHeader } from "./header.ts";
 import { renderHolders } from "./holders.ts";
 import { renderIsolation } from "./isolation.ts";
 import { renderLocks } from "./locks.ts";
@@ -22,27 +23,27 @@ import { renderPools } from "./pools.ts";
 import { renderReads } from "./reads.ts";
 import { renderSessions, search } from "./sessions.ts";
 import { watchStatements } from "./statements.ts";
-import { counted, duration, formatTime } from "./units.ts";
-import { badge, emptyState, note } from "./widgets.ts";
+import { formatTime } from "./units.ts";
+import { emptyState, note } from "./widgets.ts";
 
 const block = watchBlocks();
 const load = () => Promise.all([fetchOverview(), fetchHistory(), fetchSessions(search.value)]);
 const refresh = poll(SAMPLE_INTERVAL_MS, load, render);
 
 function render([overview, { samples }, sessions]: readonly [Overview, History, Sessions]): void {
-  replaceContent(byId("summary"), ...summaryOf(overview));
+  renderHeader(overview);
   replaceContent(byId("tools"), ...toolbarButtons(overview));
   const cluster = byId("cluster");
   const rates = new Map(samples.at(-1)?.node_statements_per_second.entries());
   replaceContent(
     cluster,
-    diagram(overview, rates, cluster.clientWidth, (node) => showNode(node, refresh)),
+    diagram(overview, rates, cluster.clientWidth, (node) => showNode(node, overview, refresh)),
   );
   renderPlots(
     samples,
     overview.events.filter(({ failover }) => failover).map(({ at }) => at),
   );
-  renderLocks(overview);
+  renderLocks(overview, refresh);
   renderPools(overview);
   renderReads(overview);
   renderHolders(overview, block);
@@ -51,30 +52,11 @@ function render([overview, { samples }, sessions]: readonly [Overview, History, 
   replaceContent(byId("events"), eventList(overview));
 }
 
-function summaryOf(overview: Overview): readonly Child[] {
-  const { version, port, mode, now, started_at, ongoing, nodes, paused, clients } = overview;
-  const down = nodes.filter(({ status, available }) => !available && status !== "unused").length;
-  const servers = counted(nodes.length, "server");
-  return [
-    down === 0 ? badge("good", `${servers} up`) : badge("bad", `${down} of ${servers} down`),
-    paused.length > 0
-      ? badge("warn", `paused: ${paused.includes("*") ? "all" : paused.join(", ")}`)
-      : undefined,
-    ongoing === null ? undefined : badge("warn", `${ongoing} in progress`),
-    note(
-      `SQL port ${port} · ${mode.replaceAll("_", " ")} · up ${duration(now - started_at)} · ${version}`,
-    ),
-    clients.longest_wait_seconds >= 1
-      ? badge("bad", `${counted(clients.waiting, "client")} waiting`)
-      : undefined,
-  ];
-}
-
 function eventList({ events }: Overview): HTMLElement {
   if (events.length === 0) {
     return emptyState(
       "No events",
-      "Node status changes and failovers appear here with their cause.",
+      "Status changes, faults and failovers of the nodes appear here.",
     );
   }
   const items = events

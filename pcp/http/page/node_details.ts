@@ -1,27 +1,29 @@
 /** The dialog with a node's details and actions. */
 
-import type { NodeSummary } from "../schema.ts";
+import type { NodeSummary, Overview } from "../schema.ts";
 import { type Confirmation, confirmAction, showDetails } from "./actions.ts";
 import { lagText, roleText } from "./diagram.ts";
 import { h } from "./dom.ts";
 import { formatCount, formatTime } from "./units.ts";
 
-export function showNode(node: NodeSummary, refresh: () => void): void {
+export function showNode(node: NodeSummary, overview: Overview, refresh: () => void): void {
   const { node_id, status, hostname, port } = node;
   const role = roleText(node);
+  const findings = overview.findings.filter((finding) => finding.node_id === node_id);
+  const hasPrimary = overview.nodes.some((each) => each.role === "primary");
   const details: readonly (readonly [string, string])[] = [
     ["Address", `${hostname}:${port}`],
     ["State", `${status}, since ${formatTime(node.last_status_change)}`],
+    ...findings.map(({ message }) => ["Finding", message] as const),
     ["Available", node.available ? "yes" : "no"],
     ["Role", role],
     ["Replication lag", role === "standby" ? lagText(node) : "–"],
     ["Replication", [node.replication_state, node.replication_sync_state].join(" ").trim() || "–"],
-    ...(node.replay_pause === null ? [] : [["Replay paused", node.replay_pause] as const]),
     ["Read weight", `${Math.round(node.weight * 100)} %`],
     ["Connections", `${node.connections}, ${node.connections_in_use} in use`],
     ["Statements", `${formatCount(node.statements)}, ${formatCount(node.errors)} errors`],
   ];
-  const buttons = nodeActions(node).map((confirmation) =>
+  const buttons = nodeActions(node, hasPrimary).map((confirmation) =>
     h(
       "button",
       { type: "button", click: () => confirmAction(confirmation, refresh) },
@@ -31,7 +33,10 @@ export function showNode(node: NodeSummary, refresh: () => void): void {
   showDetails(`Node ${node_id}`, details, buttons);
 }
 
-function nodeActions({ node_id, role, status, available }: NodeSummary): readonly Confirmation[] {
+function nodeActions(
+  { node_id, role, status, available }: NodeSummary,
+  hasPrimary: boolean,
+): readonly Confirmation[] {
   const input = { node_id };
   const isLive = status === "up" || status === "waiting";
   const recover: Confirmation = {
@@ -46,24 +51,34 @@ function nodeActions({ node_id, role, status, available }: NodeSummary): readonl
     const title = `Attach node ${node_id}?`;
     return [{ title, text, verb: "Attach", action: "attach_node", input }, recover];
   }
-  const isPrimary = role === "primary";
   const detach: Confirmation = {
     title: `Detach node ${node_id}?`,
-    text: isPrimary
-      ? "It is the primary: writes fail until a standby is promoted."
-      : "It receives no statements until it is attached again.",
+    text: "It receives no statements until it is attached again.",
+    ...(role === "primary" && {
+      warning:
+        "This is the primary. Detaching it starts a failover, and writes fail until a standby is promoted.",
+    }),
     verb: "Detach",
     action: "detach_node",
     input,
   };
   if (role !== "standby" || !available) return [detach];
-  const promote: Confirmation = {
+  const promote = {
     title: `Promote node ${node_id}?`,
-    text: "Switches over from the current primary to this node. Writes wait, and open transactions may fail.",
     verb: "Promote",
     action: "promote_node",
+  } as const;
+  const switchover: Confirmation = {
+    ...promote,
+    text: "Switches over from the current primary to this node. Writes wait, and open transactions may fail.",
     input: { node_id, switchover: true },
     dryRunInput: { node_id, switchover: true, dry_run: true },
   };
-  return [detach, promote];
+  const force: Confirmation = {
+    ...promote,
+    text: "There is no primary. Make sure that the old one is stopped, and not just unreachable.",
+    warning: "This forces the promotion. Commits that this standby has not received are lost.",
+    input: { node_id, force: true },
+  };
+  return [detach, hasPrimary ? switchover : force];
 }

@@ -1,6 +1,7 @@
 /** Periodic requests, and the banner that reports their failure. */
 
 import { byId } from "./dom.ts";
+import { untilReleased } from "./press.ts";
 
 /** The last error of each poller that is failing. */
 const failures = new Map<unknown, string>();
@@ -19,6 +20,7 @@ export function poll<T>(
     if (document.hidden) return;
     const request = ++latest;
     const [result] = await Promise.allSettled([load()]);
+    await untilReleased();
     // The search text or sort order may have changed since.
     if (request !== latest) return;
     timer = setTimeout(refresh, periodMs);
@@ -41,7 +43,8 @@ export function poll<T>(
 function renderBanner(): void {
   const [reason] = failures.values();
   const banner = byId("error");
-  const text = reason === undefined ? "" : `pgpool is not responding: ${reason}`;
+  const text = reason === undefined ? "" : `${reason} The figures below are out of date.`;
+  document.body.classList.toggle("stale", reason !== undefined);
   banner.hidden = reason === undefined;
   if (banner.textContent !== text) banner.textContent = text;
 }

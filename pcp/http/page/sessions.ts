@@ -1,7 +1,7 @@
 /** Who holds the server connections, and why. */
 
 import type { Overview, SessionRow, Sessions } from "../schema.ts";
-import { type Confirmation, confirmAction } from "./actions.ts";
+import { type Confirmation, confirmAction, detailList } from "./actions.ts";
 import { byId, type Child, h, replaceContent } from "./dom.ts";
 import { counted, duration } from "./units.ts";
 import { badge, type Column, emptyState, note, type Tone, table } from "./widgets.ts";
@@ -25,16 +25,22 @@ export function renderSessions(
   ].join(" · ");
   replaceContent(
     byId("sessions"),
-    total === 0 ? placeholder() : table(columnsOf(now, refresh), sessions),
+    total === 0 ? placeholder() : table(columnsOf(now, refresh), sessions.toSorted(byStableOrder)),
   );
 }
+
+/** The API sorts by activity, which would move the rows at each refresh. */
+const byStableOrder = (a: SessionRow, b: SessionRow): number =>
+  Number(b.pin_reason !== null) - Number(a.pin_reason !== null) ||
+  a.since - b.since ||
+  a.client - b.client;
 
 const placeholder = (): HTMLElement =>
   search.value === ""
     ? emptyState("No clients", "Clients appear here with the server connections that they hold.")
     : emptyState(
         "No matching sessions",
-        "Search by user, database, application, address, state, pin reason or statement.",
+        "Search by user, database, application, address, process ID, state, pin reason or statement.",
       );
 
 const columnsOf = (now: number, refresh: () => void): readonly Column<SessionRow>[] => [
@@ -67,7 +73,10 @@ function heldConnections(session: SessionRow, now: number): readonly Child[] {
   const where = server ?? nodeList(connections);
   return [
     holdReason(session),
-    note(held_since === null ? where : `${where} for ${duration(now - held_since)}`),
+    note(
+      held_since === null ? where : `${where} for ${duration(now - held_since)}`,
+      ` · PID ${pidList(session)}`,
+    ),
   ];
 }
 
@@ -81,6 +90,9 @@ function holdReason({ pin_reason, state }: SessionRow): Child {
 const nodeList = (entries: readonly { readonly node_id: number }[]): string =>
   `node ${entries.map(({ node_id }) => node_id).join(", ")}`;
 
+const pidList = ({ connections }: SessionRow): string =>
+  connections.map(({ pid }) => pid).join(", ");
+
 const lastStatements = ({ statements, server }: SessionRow): readonly Child[] =>
   [...Map.groupBy(statements, ({ text }) => text)].map(([text, entries]) =>
     h(
@@ -91,10 +103,20 @@ const lastStatements = ({ statements, server }: SessionRow): readonly Child[] =>
     ),
   );
 
-function terminateButton({ client, user, database }: SessionRow, refresh: () => void): HTMLElement {
+export function terminateButton(session: SessionRow, refresh: () => void): HTMLElement {
+  const { client, user, database, application, address, state } = session;
+  const details = detailList([
+    ["Application", application || "–"],
+    ["Client", `${client} · ${address}`],
+    ["Pool", `${user}@${database}`],
+    ["State", state],
+    ["Server PID", pidList(session) || "–"],
+    ["Last statement", h("code", {}, ...lastStatements(session))],
+  ]);
   const confirmation: Confirmation = {
-    title: `Terminate the session of ${user}?`,
-    text: `Client ${client}, in ${database}. An open transaction is rolled back, unless it is already committing.`,
+    title: `Terminate the session of ${application || user}?`,
+    text: "An open transaction is rolled back, unless it is already committing.",
+    fields: [details],
     verb: "Terminate",
     action: "kill_client",
     input: { client },

@@ -101,6 +101,52 @@ export class Browser {
     return this.value(`document.querySelector(${JSON.stringify(selector)})?.textContent ?? ""`);
   }
 
+  /** Waits until the first element that matches contains the text. */
+  async untilText(selector: string, text: string, deadlineMs = 20_000): Promise<void> {
+    await eventually(
+      () => this.text(selector),
+      (found) => String(found).includes(text),
+      { deadlineMs, what: `"${text}" in ${selector}` },
+    );
+  }
+
+  /** Waits until the page has rendered an element again. */
+  async untilReplaced(selector: string): Promise<void> {
+    await this.value(
+      `void (window.rendered = document.querySelector(${JSON.stringify(selector)}))`,
+    );
+    await this.until("!window.rendered.isConnected");
+  }
+
+  /** Clicks with the mouse, once there is a match with this text. `whileDown` runs before the release. */
+  async click(selector: string, text = "", whileDown?: () => Promise<unknown>): Promise<void> {
+    const center = `(() => {
+      const element = [...document.querySelectorAll(${JSON.stringify(selector)})]
+        .find((each) => each.textContent.includes(${JSON.stringify(text)}));
+      if (element === undefined) return undefined;
+      window.isOnTarget = false;
+      element.addEventListener("pointerdown", () => { window.isOnTarget = true; });
+      element.scrollIntoView({ block: "center" });
+      const { x, y, width, height } = element.getBoundingClientRect();
+      return { x: x + width / 2, y: y + height / 2 };
+    })()`;
+    const mouse = (type: string, point: object) =>
+      this.send("Input.dispatchMouseEvent", { type, button: "left", clickCount: 1, ...point });
+    const press = async () => {
+      const point = (await this.value(center)) as object | undefined;
+      if (point === undefined) return undefined;
+      await mouse("mousePressed", point);
+      if (await this.value("window.isOnTarget")) return point;
+      // A refresh has moved or replaced the element. Releasing elsewhere clicks nothing.
+      await mouse("mouseReleased", { x: 0, y: 0 });
+      return undefined;
+    };
+    const what = `${selector} ${text}`;
+    const point = await eventually(press, Boolean, { deadlineMs: 20_000, what });
+    await whileDown?.();
+    await mouse("mouseReleased", point ?? {});
+  }
+
   /** Presses a key, such as `Enter`, where the focus is. */
   async press(key: string): Promise<void> {
     const isText = key.length === 1 || key === "Enter";

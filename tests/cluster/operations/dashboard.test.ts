@@ -1,5 +1,7 @@
 /** The API of the built binary, and the dashboard in a real browser. */
 import { afterAll, beforeAll, describe, expect, test } from "bun:test";
+import { writeFileSync } from "node:fs";
+import { join } from "node:path";
 import { historySchema } from "../../../pcp/http/schema.ts";
 import { Browser } from "../harness/browser.ts";
 import {
@@ -10,6 +12,7 @@ import {
   pcpAdmin,
   RawClient,
   Scope,
+  serverPid,
   startCluster,
   superuser,
   testNeeding,
@@ -198,6 +201,94 @@ describe("the dashboard", () => {
     await waiter.terminate();
   });
 
+  browserTest("Cancel abandons a pause that waits for a transaction", async () => {
+    const browser = await openDashboard();
+    const [holder, other] = [await login("postgres"), await login("test")];
+    await holder.rows("BEGIN; SELECT txid_current()");
+    await browser.click("#tools button", "Pause…");
+    await browser.click("dialog .main");
+    await browser.untilText("#summary", "paused: all");
+    const queued = other.rows("SELECT 1 AS one");
+    await browser.click("dialog button", "Cancel");
+    await browser.untilText("#tools", "Pause…");
+    expect(await queued).toEqual([{ one: "1" }]);
+    await holder.rows("COMMIT");
+    for (const client of [holder, other]) await client.terminate();
+  });
+
+  browserTest("a click works if it is released after a refresh", async () => {
+    const browser = await openDashboard();
+    await browser.click("#tools button", "Reload…", async () => {
+      await browser.value("performance.clearResourceTimings()");
+      // All requests of a refresh, and time to render.
+      for (const name of ["overview", "history", "sessions"]) {
+        await browser.until(`performance.getEntriesByType("resource").some(
+          ({ name, responseEnd }) => name.includes("/api/${name}") && performance.now() > responseEnd + 200)`);
+      }
+    });
+    await browser.untilText("dialog[open]", "Reload the configuration?");
+    await browser.click("dialog button", "Cancel");
+  });
+
+  browserTest("sessions keep their order as their activity changes", async () => {
+    const browser = await openDashboard();
+    const clients = [await login("test"), await login("test")];
+    for (const [at, client] of clients.entries())
+      await client.rows(`SET application_name = job${at}`);
+    const order = async () => String(await browser.text("#sessions")).match(/job\d(?=\d+ ·)/g);
+    const before = await eventually(order, (names) => names?.length === 2, { deadlineMs: 20_000 });
+    await clients[before?.[1] === "job1" ? 1 : 0]?.rows("BEGIN");
+    await browser.untilText("#sessions", "Idle in transaction");
+    expect(await order()).toEqual(before);
+    for (const client of clients) await client.terminate();
+  });
+
+  for (const [mode, database] of [
+    ["session", "test"],
+    ["transaction", "postgres"],
+  ] as const) {
+    browserTest(`finds and terminates a blocker in ${mode} pooling`, async () => {
+      const browser = await openDashboard();
+      await cluster.primary.sql("CREATE TABLE stock (item int)", database);
+      await cluster.primary.createRole(`${mode}_user`, "secret");
+      await cluster.primary.sql("GRANT ALL ON stock TO PUBLIC", database);
+      const blocker = await login(database);
+      const name = `<i>${mode} job</i>`;
+      await blocker.rows(`SET application_name = '${name}'`);
+      await blocker.rows("BEGIN; INSERT INTO stock VALUES (1)");
+      const [{ pid } = {}] = await blocker.rows(`SELECT ${serverPid} AS pid`);
+      await blocker.rows("LOCK TABLE stock");
+      const waiter = await RawClient.login(
+        cluster.pgpool.tcp,
+        { user: `${mode}_user`, database },
+        90_000,
+      );
+      const pending = waiter.rows("INSERT INTO stock VALUES (2)");
+
+      const search = async (text: string, expected: string) => {
+        await browser.value(`{ const input = document.querySelector("#search");
+          input.value = ${JSON.stringify(text)}; input.dispatchEvent(new Event("input")); }`);
+        await browser.untilText("#sessions", expected);
+      };
+      for (const text of [String(pid), name]) {
+        await search("nobody", "No matching sessions");
+        await search(text, name);
+      }
+      await search("", `${mode}_user`);
+
+      await browser.untilText("#locks", "Terminate…");
+      await browser.click("#locks button", "Terminate…");
+      expect(await browser.text("dialog h2")).toContain(name);
+      expect(await browser.text("dialog")).toContain("LOCK TABLE stock");
+      await browser.click("dialog .main");
+      await pending;
+      await browser.click("dialog button", "Close");
+      await browser.until(`document.querySelector("#locks-section").hidden`);
+      blocker.destroy();
+      await waiter.terminate();
+    });
+  }
+
   browserTest("shows the dry run of a switchover before it can be confirmed", async () => {
     const browser = await openDashboard();
     const isDisabled = `document.querySelector("dialog .main").disabled`;
@@ -266,5 +357,20 @@ describe("the dashboard", () => {
     await browser.until(`${node(0)}?.textContent.includes("down")`);
     await browser.until(`document.querySelector("#plots .failover") !== null`);
     expect(await browser.text("[data-key=node-0]")).not.toContain("standby");
+  });
+
+  browserTest("dims the figures and says why it cannot refresh them", async () => {
+    const browser = await openDashboard();
+    const isDimmed = `getComputedStyle(document.querySelector("main")).opacity < 1`;
+    const pcpFile = join(cluster.pgpool.dir, "pcp.conf");
+    writeFileSync(pcpFile, `admin:${"0".repeat(32)}\n`);
+    await browser.untilText("#error", "the PCP user name or password was rejected");
+    expect(await browser.value(isDimmed)).toBe(true);
+    writeFileSync(pcpFile, `${pcpAdmin}\n`);
+    await browser.until(`!(${isDimmed})`);
+
+    await cluster.pgpool.stop();
+    await browser.untilText("#error", "Cannot connect to pgpool");
+    expect(await browser.value(isDimmed)).toBe(true);
   });
 });

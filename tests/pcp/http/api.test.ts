@@ -45,6 +45,7 @@ test("sessions are searchable by any text field", async () => {
     return ((await response.json()) as { readonly total: number }).total;
   };
   expect(await total("select")).toBe(1);
+  expect(await total(String(pool.backends[0]?.pid))).toBe(1);
   expect(await total("ANN")).toBe(1);
   expect(await total("nobody")).toBe(0);
 });

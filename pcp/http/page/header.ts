@@ -1,0 +1,53 @@
+/** The header: the verdict, its reasons and the primary. */
+
+import type { Overview } from "../schema.ts";
+import { byId, type Child, h, replaceContent } from "./dom.ts";
+import { counted, duration } from "./units.ts";
+import { badge, note, type Tone } from "./widgets.ts";
+
+export const verdictTones: Readonly<Record<Overview["verdict"], Tone>> = {
+  ok: "good",
+  warning: "warn",
+  critical: "bad",
+};
+
+export function renderHeader(overview: Overview): void {
+  replaceContent(byId("summary"), ...summaryOf(overview));
+  const items = overview.findings.map(({ verdict, message }) =>
+    h("li", { class: verdict === "ok" ? undefined : verdictTones[verdict] }, message),
+  );
+  replaceContent(byId("findings"), ...items);
+}
+
+function summaryOf(overview: Overview): readonly Child[] {
+  const { version, port, mode, now, started_at, ongoing, paused, clients } = overview;
+  return [
+    verdictBadge(overview),
+    primaryOf(overview),
+    paused.length > 0
+      ? badge("warn", `paused: ${paused.includes("*") ? "all" : paused.join(", ")}`)
+      : undefined,
+    ongoing === null ? undefined : badge("warn", `${ongoing} in progress`),
+    note(
+      `SQL port ${port} · ${mode.replaceAll("_", " ")} · up ${duration(now - started_at)} · ${version}`,
+    ),
+    clients.longest_wait_seconds >= 1
+      ? badge("bad", `${counted(clients.waiting, "client")} waiting`)
+      : undefined,
+  ];
+}
+
+function verdictBadge({ verdict, nodes }: Overview): HTMLElement {
+  const used = nodes.filter(({ status }) => status !== "unused");
+  const up = used.filter(({ available }) => available).length;
+  const servers = `${up < used.length ? `${up} of ` : ""}${counted(used.length, "server")} up`;
+  return badge(verdictTones[verdict], verdict === "ok" ? servers : `${verdict} · ${servers}`);
+}
+
+function primaryOf({ nodes, findings }: Overview): Child {
+  if (findings.some(({ kind }) => kind === "no_writable_node")) return badge("bad", "no primary");
+  const node = nodes.find(({ role }) => role === "primary" || role === "main");
+  return (
+    node && h("strong", {}, `${node.role}: node ${node.node_id} (${node.hostname}:${node.port})`)
+  );
+}

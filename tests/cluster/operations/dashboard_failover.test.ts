@@ -1,0 +1,196 @@
+/** The dashboard's verdict and node actions, in a real browser. The tests share one cluster, in order. */
+import { afterAll, beforeAll, expect } from "bun:test";
+import { writeFileSync } from "node:fs";
+import { join } from "node:path";
+import { Browser } from "../harness/browser.ts";
+import { healthCheckConfig } from "../harness/failover_fixture.ts";
+import {
+  eventually,
+  freePort,
+  type Pgpool,
+  type Postgres,
+  pcpAdmin,
+  runCommand,
+  Scope,
+  startCluster,
+  superuser,
+  testNeeding,
+} from "../harness/harness.ts";
+
+const browserTest = await testNeeding("chromium");
+
+const scope = new Scope();
+let pgpool: Pgpool;
+let [first, second, third] = [] as unknown as [Postgres, Postgres, Postgres];
+let port: number;
+
+beforeAll(async () => {
+  port = await freePort();
+  const cluster = await startCluster(scope, {
+    standbys: 2,
+    postgres: {
+      hba: [
+        "local all all trust",
+        "local replication all trust",
+        "host all all 127.0.0.1/32 trust",
+        "host replication all 127.0.0.1/32 trust",
+      ],
+    },
+    pgpool: {
+      pcpUsers: [pcpAdmin],
+      config: {
+        ...healthCheckConfig(3),
+        num_init_children: 8,
+        http_port: port,
+        // Built-in promotion would repair primary_conninfo.
+        failover_command: "true",
+        search_primary_node_timeout: 3,
+        recovery_user: superuser,
+        recovery_1st_stage_command: "copy",
+        ...Object.fromEntries([0, 1, 2].map((id) => [`backend_data_directory${id}`, scope.dir])),
+      },
+    },
+  });
+  pgpool = cluster.pgpool;
+  [first, second, third] = cluster.nodes as [Postgres, Postgres, Postgres];
+}, 300_000);
+
+let opened: Browser | undefined;
+async function openDashboard(): Promise<Browser> {
+  opened ??= await Browser.open(scope, `http://admin:secret@localhost:${port}/`);
+  return opened;
+}
+afterAll(async () => {
+  opened?.close();
+  await scope.close();
+});
+
+const node = (id: number) => `[data-key=node-${id}]`;
+
+/** Waits for the header's verdict, and checks that `doctor` agrees. */
+async function expectVerdict(browser: Browser, tone: "good" | "warn" | "bad", finding = "") {
+  await browser.until(`document.querySelector("#summary > :first-child.${tone}") !== null`);
+  await browser.untilText("#findings", finding);
+  const { code, stdout } = await runCommand([
+    pgpool.program.path,
+    "doctor",
+    "-f",
+    pgpool.configPath,
+  ]);
+  expect(stdout).toContain(finding);
+  expect({ code, stdout }).toMatchObject({ code: tone === "good" ? 0 : 1 });
+}
+
+async function openAction(browser: Browser, id: number, verb: string): Promise<void> {
+  await browser.click(node(id));
+  await browser.click("dialog button", `${verb}…`);
+  await browser.untilText("dialog h2", `${verb} node ${id}?`);
+}
+
+async function confirm(browser: Browser): Promise<void> {
+  await browser.click("dialog .main:enabled");
+  await browser.untilText("dialog", "Done.", 60_000);
+  await browser.click("dialog button", "Close");
+}
+
+browserTest(
+  "a standby that does not stream is reported in the header, its node and an event",
+  async () => {
+    const browser = await openDashboard();
+    const finding = "is a standby that is not streaming WAL";
+    await browser.untilText("#summary", "3 servers up");
+    await third.sql(
+      `ALTER SYSTEM SET primary_conninfo = 'host=127.0.0.1 port=${await freePort()}'`,
+    );
+    await third.reload();
+    await expectVerdict(browser, "warn", finding);
+    await browser.untilText(`${node(2)}.warn`, "not streaming");
+    await browser.untilText("#events", `node 2 (127.0.0.1:${third.port}) ${finding}`);
+
+    await browser.look(360, 740, "dark");
+    await browser.until("document.documentElement.scrollWidth === 360");
+    expect(await browser.value(`document.querySelector("header").innerText`)).toContain(
+      `primary: node 0 (127.0.0.1:${first.port})`,
+    );
+    await browser.look(1280, 800, "light");
+
+    await third.sql("ALTER SYSTEM RESET primary_conninfo");
+    await third.reload();
+    await expectVerdict(browser, "good");
+    await browser.untilText("#events li", "is healthy again");
+  },
+);
+
+browserTest("paused replay is a warning", async () => {
+  const browser = await openDashboard();
+  await third.sql("SELECT pg_wal_replay_pause()");
+  await expectVerdict(browser, "warn", "WAL replay is paused on node 2");
+  await browser.untilText(`${node(2)}.warn`, "replay paused");
+  await third.sql("SELECT pg_wal_replay_resume()");
+});
+
+browserTest("detaching a standby is not a failover", async () => {
+  const browser = await openDashboard();
+  await openAction(browser, 2, "Detach");
+  expect(await browser.text("dialog")).not.toContain("failover");
+  await confirm(browser);
+  await expectVerdict(browser, "good", "was detached by an operator");
+  // A marker is drawn only once the plots extend to its event.
+  await browser.until(`Promise.all(["overview", "history"].map(
+    async (name) => (await fetch(location.origin + "/api/" + name)).json(),
+  )).then(([{ events }, { samples }]) => samples.at(-1).at > events.at(-1).at)`);
+  await browser.untilReplaced(node(2));
+  await browser.untilReplaced(node(2));
+  expect(await browser.value(`document.querySelector("#plots .failover")`)).toBeNull();
+});
+
+browserTest("Recover shows its progress and attaches the node", async () => {
+  const browser = await openDashboard();
+  await third.stop();
+  // The data is intact, and the test starts the server.
+  for (const name of ["copy", "pgpool_remote_start"])
+    writeFileSync(join(first.dataDir, name), "#!/bin/sh\n", { mode: 0o755 });
+  await openAction(browser, 2, "Recover");
+  await browser.click("dialog .main");
+  await browser.untilText("dialog", "waiting for the server to start");
+  await third.start();
+  await browser.untilText("dialog", "Done.");
+  await browser.click("dialog button", "Close");
+  await browser.untilText("#summary .good", "3 servers up");
+});
+
+const builtIn = { failover_method: "promote", failover_command: "", auto_promote: false };
+
+browserTest("Promote switches over", async () => {
+  const browser = await openDashboard();
+  pgpool.reload(builtIn);
+  await eventually(
+    () => pgpool.pcp(["promote_node", "-s", "--dry-run", "1"]),
+    ({ code, stdout, stderr }) => code === 0 && !`${stdout}${stderr}`.includes("were not checked"),
+    { deadlineMs: 30_000, what: "a dry run of the built-in switchover" },
+  );
+  await openAction(browser, 1, "Promote");
+  await confirm(browser);
+  await browser.untilText("#summary", "primary: node 1");
+  expect(await second.isInRecovery()).toBe(false);
+  await browser.until(`document.querySelector("#plots .failover") !== null`);
+});
+
+browserTest("detaching the primary warns of a failover, and Promote ends the outage", async () => {
+  const browser = await openDashboard();
+  await third.catchUpWith(second);
+  await openAction(browser, 1, "Detach");
+  expect(await browser.text("dialog .warnings")).toContain("starts a failover");
+  await confirm(browser);
+  await second.stop();
+  await browser.untilText("#summary", "no primary");
+  await expectVerdict(browser, "bad");
+  await browser.untilText("#findings", "no backend that accepts writes");
+
+  await browser.until(`!document.querySelector("#summary").textContent.includes("in progress")`);
+  await openAction(browser, 2, "Promote");
+  expect(await browser.text("dialog .warnings")).toContain("are lost");
+  await confirm(browser);
+  await browser.untilText("#summary", "primary: node 2");
+  expect(await third.isInRecovery()).toBe(false);
+});
