@@ -52,6 +52,8 @@ export class PendingResponse {
    * discarded this one.
    */
   outcome: Outcome = "good";
+  /** It failed because of a cancel request or a timeout. */
+  wasCanceled = false;
   /** The server was lost while it was running the message, so the result is not known. */
   interrupted = false;
   /** The response for the client when the node was lost. */
@@ -133,6 +135,7 @@ export class PendingResponse {
     this.hasLostPart = false;
     this.visibility = "all";
     this.outcome = "good";
+    this.wasCanceled = false;
     this.interrupted = false;
     this.completed = 0;
 

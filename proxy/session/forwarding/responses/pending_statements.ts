@@ -27,8 +27,8 @@ export const executedAnalysis = (pending: PendingResponse): StatementAnalysis | 
  * handles a cancel request at that point.
  */
 export function mayHaveCommitted(pending: PendingResponse): boolean {
-  const { outcome, link } = pending;
-  if (outcome !== "failed" || link.status !== IDLE || link.lost) return false;
+  const { wasCanceled, link } = pending;
+  if (!wasCanceled || link.status !== IDLE || link.lost) return false;
   const count = executedAnalysis(pending)?.statementCount ?? Number.POSITIVE_INFINITY;
   return pending.kind === "Sync" || pending.completed >= count;
 }

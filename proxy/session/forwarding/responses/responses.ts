@@ -28,6 +28,7 @@ import {
   endOfSeries,
   int32,
   isCanceledSyncWait,
+  isCancellation,
   isCrashWarning,
   isFatal,
   isShutdownError,
@@ -501,6 +502,7 @@ export class Responses extends PendingQueue {
     if (pending === undefined || (link.fatal && link !== this.primaryLink))
       return this.events.effects.onUnsolicitedError(link, frame);
     pending.fail();
+    pending.wasCanceled = isCancellation(frame);
     const isVisible = this.events.effects.failed(pending, link, frame);
     if (!endsRequest(pending)) {
       link.skipUntilSync();
