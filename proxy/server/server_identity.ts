@@ -31,8 +31,8 @@ const lineageSql = `SELECT ${primaryTimelineSql}, ${systemIdentifierSql}`;
 
 export async function lineageOf(backend: Backend): Promise<Lineage | undefined> {
   const [row] = await queryRows(backend, lineageSql);
-  const [timeline, systemIdentifier] = [Number.parseInt(row?.[0] ?? "", 16), row?.[1] ?? ""];
-  return timeline > 0 ? { systemIdentifier, timeline } : undefined;
+  const [timeline, systemIdentifier] = [Number.parseInt(row?.[0] ?? "", 16), row?.[1]];
+  return timeline > 0 && systemIdentifier ? { systemIdentifier, timeline } : undefined;
 }
 
 /** Undefined if the server does not allow the query. */
