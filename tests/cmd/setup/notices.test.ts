@@ -49,7 +49,7 @@ describe("pgpool's notices", () => {
   test("licenses/ was reviewed for these versions; after an update, see releasing.md", () => {
     expect(JSON.parse(read("package.json")).dependencies).toMatchObject({
       bun: "1.5.0",
-      "libpg-query": "18.3.0",
+      "libpg-query": "18.3.3",
     });
   });
 });
