@@ -1,4 +1,4 @@
-# A tag such as v0.6.0 builds the packages, pushes the image and creates a draft release.
+# A tag such as v0.7.0 builds the packages, pushes the image and creates a draft release.
 # This workflow runs no tests: tag a commit that has passed CI.
 name: Release
 
