@@ -89,7 +89,9 @@ class TokenList {
 
   add(text: string, isSpaced: boolean): void {
     const { tokens, lastKey } = this;
-    const word = text[0] === '"' ? text : text.toLowerCase();
+    // The ID must not depend on the client's encoding.
+    const decoded = forDisplay(text);
+    const word = text[0] === '"' ? decoded : decoded.toLowerCase();
     const key = this.#isValue(word) ? CONSTANT : word;
     this.#trackStatement(key);
     if (key === CONSTANT && lastKey === "-" && beforeUnaryMinus.test(tokens.at(-2)?.key ?? "")) {
