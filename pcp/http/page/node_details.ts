@@ -56,7 +56,8 @@ function nodeActions(
     text: "It receives no statements until it is attached again.",
     ...(role === "primary" && {
       warning:
-        "This is the primary. Detaching it starts a failover, and writes fail until a standby is promoted.",
+        "This is the primary. Detaching it starts a failover, and writes fail until a standby is promoted. " +
+        "Built-in promotion waits until this server is stopped. To switch over, use Promote on a standby instead.",
     }),
     verb: "Detach",
     action: "detach_node",
