@@ -10,14 +10,15 @@ import { isUnfinished } from "./paused_messages.ts";
  * but the client has not sent the Sync after a Bind or an error.
  */
 export function moveReadiness({ session, leases }: Client): "ready" | "busy" | "mid_request" {
-  if (isUnfinished(session) || leases?.hasInternalWork) return "busy";
+  // The old server may be down, so a statement that awaits a connection moves with its client.
+  const awaitsConnection = session.busy && (leases?.isWaiting === true || session.primaryLink.lost);
+  if (isUnfinished(session, awaitsConnection) || leases?.hasInternalWork) return "busy";
 
   const isMidRequest =
     session.requests.isMidRequest ||
     leases?.nodesInUse.some((id) => leases.state.awaitsInspection(id));
   if (!session.busy) return isMidRequest ? "mid_request" : "ready";
-  // The old server may be down, so a statement that awaits a connection moves with its client.
-  const awaitsConnection = leases?.isWaiting || session.primaryLink.lost;
+
   return awaitsConnection && !isMidRequest ? "ready" : "busy";
 }
 

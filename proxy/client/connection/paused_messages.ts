@@ -99,14 +99,18 @@ function endsWithTerminate(bytes: Uint8Array): boolean {
   return at === last && bytes[at] === FRONTEND.Terminate && int32At(bytes, at + 1) === 4;
 }
 
-/** Whether work on a server needs more client messages to finish. */
-export function isUnfinished(session: Session): boolean {
+/**
+ * Whether work on a server needs more client messages to finish. With `mayMoveBlock`, a transaction
+ * block that no server has does not count.
+ */
+export function isUnfinished(session: Session, mayMoveBlock = false): boolean {
   session.requests.catchUp();
   const {
     messages: { expects },
     segmentState,
   } = session.requests;
-  if (session.inTransaction && !session.requests.isBlockParked) return true;
+  const { isBlockParked, hasOfflineBlock } = session.requests;
+  if (session.inTransaction && !isBlockParked && !(mayMoveBlock && hasOfflineBlock)) return true;
   if (expects !== "nothing" && session.router.transaction.internalState !== "none") return true;
   const { isMidMessage, isOverBudget } = session.stream;
   if (expects === "data" || isMidMessage || isOverBudget) return true;

@@ -83,6 +83,9 @@ interface HandlerState extends TimedNodes {
   readonly inTransaction: boolean;
   /** Whether the client is in a lazy block that no server has, so that nothing need wait for it. */
   readonly isBlockParked?: boolean;
+  /** Whether a transaction block is open that no server has. */
+  readonly hasOfflineBlock?: boolean;
+
   /** Whether a request is pending, stalled or partly sent. */
   readonly isClientWaiting: boolean;
   /** The client's segment as the servers see it. */

@@ -194,6 +194,23 @@ test("without PAUSE a transaction ends on the old server, and a waiting statemen
     expect(await writesOn(a, "running")).toBe(1);
   }));
 
+test("a block whose first statement waits for a dead server moves with it", async () => {
+  const lost = await createServer("lost", "");
+  await withPgpool({ main: lost }, {}, async ({ connect, reload, untilWaiting }) => {
+    const client = await connect();
+    await client.rows("BEGIN; COMMIT");
+    await lost.stop("immediate");
+    await client.rows("BEGIN");
+    client.send(query("INSERT INTO writes VALUES ('block')"));
+    await untilWaiting(1);
+    await reload({ main: b });
+    await values(client);
+    expect(await writesOn(b, "block")).toBe(0);
+    await client.rows("COMMIT");
+    expect(await writesOn(b, "block")).toBe(1);
+  });
+});
+
 test("clients that cannot move are disconnected, and their paused writes run nowhere", () =>
   withPgpool({ main: a }, { user_pool_mode_list: `${superuser}:session` }, async (fixture) => {
     const { connect, operator, reload, untilWaiting } = fixture;
