@@ -3,7 +3,6 @@
 import { afterAll, beforeAll, expect, test } from "bun:test";
 import { join } from "node:path";
 import { fingerprintOf } from "../../../core/sql/syntax/fingerprint.ts";
-import { forClient } from "../../../core/wire/encodings.ts";
 import { Browser } from "../harness/browser.ts";
 import {
   eventually,
@@ -222,10 +221,3 @@ browserTest(
   },
   60_000,
 );
-
-test("the ID of a statement does not depend on the client's encoding", () => {
-  const [orders, goods] = ["SELECT n FROM заказы", "SELECT n FROM товары"];
-  const idIn = (sql: string, encoding: string) => fingerprintOf(forClient(sql, encoding), true).id;
-  expect(idIn(orders, "WIN1251")).toBe(idIn(orders, "UTF8"));
-  expect(idIn(orders, "WIN1251")).not.toBe(idIn(goods, "WIN1251"));
-});

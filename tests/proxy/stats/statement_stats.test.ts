@@ -1,6 +1,7 @@
 import { expect, test } from "bun:test";
 import type { PrepareOutcome } from "../../../core/base/prepare_outcomes.ts";
-import { QUERY_LENGTH_MAX } from "../../../core/sql/syntax/fingerprint.ts";
+import { fingerprintOf, QUERY_LENGTH_MAX } from "../../../core/sql/syntax/fingerprint.ts";
+import { forClient } from "../../../core/wire/encodings.ts";
 import { StatementParser } from "../../../proxy/parser/parser.ts";
 import { ownerKey, STATEMENTS_MAX, StatementStats } from "../../../proxy/stats/statement_stats.ts";
 
@@ -111,4 +112,11 @@ test.each([
   ["COMMIT", false],
 ])("%j is preparable: %p", (sql, isPreparable) => {
   expect(entryOf(sql)).toMatchObject({ isPreparable });
+});
+
+test("the ID of a statement does not depend on the client's encoding", () => {
+  const [orders, goods] = ["SELECT n FROM заказы", "SELECT n FROM товары"];
+  const idIn = (sql: string, encoding: string) => fingerprintOf(forClient(sql, encoding), true).id;
+  expect(idIn(orders, "WIN1251")).toBe(idIn(orders, "UTF8"));
+  expect(idIn(orders, "WIN1251")).not.toBe(idIn(goods, "WIN1251"));
 });
