@@ -23,7 +23,12 @@ import { directoryOf, resolvePath } from "../../core/config/path.ts";
 import { withConsoleSetting } from "../../core/config/pgbouncer_mode.ts";
 import { reloadConfig } from "../../core/config/reload.ts";
 import type { Config } from "../../core/config/schema.ts";
-import { movesCluster, onlyServerOf, writeNodes } from "../../core/config/server_move.ts";
+import {
+  movesCluster,
+  onlyServerOf,
+  serverAddresses,
+  writeNodes,
+} from "../../core/config/server_move.ts";
 import { serverOf } from "../../core/failover/primary/primary_record.ts";
 import { resourceErrorOf } from "../../core/failover/servers/resource_errors.ts";
 import { createLog, type LogSettings, logSettingsOf, silentLog } from "../../core/log/log.ts";
@@ -551,6 +556,8 @@ class Server {
       cluster,
       process: control,
       sockets: () => sharedSockets([sockets, pcpSockets]),
+      addresses: () => serverAddresses(this.#config),
+
       blocker: () =>
         control.stopping || http.phase !== "serving"
           ? "it is starting or stopping"
@@ -783,7 +790,7 @@ class Server {
     this.#apply(log, proxy, next, move);
     this.#runtimeState.recordUnapplied(next.unapplied ?? []);
     if (isPausedMove) predecessor?.disconnectClients();
-    else predecessor?.send({ kind: "reload" });
+    else predecessor?.reload(next.config);
   }
 
   async #previewReload(proxy: ProxyComponents, pauses: Pauses): Promise<ReloadTarget | undefined> {

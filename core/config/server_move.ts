@@ -3,7 +3,7 @@
 import { type ClusterState, type NodeId, primaryOrMain } from "../base/state.ts";
 import { type BackendConfig, type Config, isUsed } from "./schema.ts";
 
-export type NodeAddress = Pick<BackendConfig, "id" | "hostname" | "port">;
+type NodeAddress = Pick<BackendConfig, "id" | "hostname" | "port">;
 
 /** Undefined if the cluster has several servers, or discovers them. */
 export function onlyServerOf(config: Config): BackendConfig | undefined {
@@ -30,3 +30,21 @@ export function writeNodes(state: ClusterState): readonly NodeAddress[] {
 /** Whether writes would go to another server. Pools, caches and monitoring then start over. */
 export const movesCluster = (nodes: readonly NodeAddress[], config: Config): boolean =>
   config.cluster_source === "static" && nodes.some((node) => hasMoved(node, config));
+
+/** Where each static node and each entry of the pools file leads. */
+export type ServerAddresses = Readonly<Record<string, string>>;
+
+export function serverAddresses({ backends, cluster_source, pools }: Config): ServerAddresses {
+  const nodes = cluster_source === "static" ? backends.filter(isUsed) : [];
+  return Object.fromEntries([
+    ...nodes.map(({ id, hostname, port }) => [`node ${id}`, `${hostname}:${port}`]),
+    ...[...(pools?.databases ?? [])].map(([name, { host = "", port = 5432, dbname = name }]) => [
+      `database ${name}`,
+      `${host}:${port}/${dbname}`,
+    ]),
+  ]);
+}
+
+/** An added or removed node or entry is no change of address. */
+export const hasNewAddress = (before: ServerAddresses, after: ServerAddresses): boolean =>
+  Object.entries(before).some(([key, address]) => (after[key] ?? address) !== address);

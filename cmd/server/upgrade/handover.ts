@@ -6,7 +6,7 @@ import { z } from "zod";
 import { PgpoolError } from "../../../core/base/errors.ts";
 import type { StopMode } from "../../../core/base/ports.ts";
 import { type NodeId, nodeId } from "../../../core/base/state.ts";
-import type { NodeAddress } from "../../../core/config/server_move.ts";
+import type { ServerAddresses } from "../../../core/config/server_move.ts";
 import {
   type DatabaseAction,
   databaseActions,
@@ -87,8 +87,8 @@ export type InheritedState = {
   readonly disabled?: readonly string[];
   /** Absent before 0.6.0, which identifies the releases that cannot be upgraded online. */
   readonly blocks?: readonly StatementBlock[];
-  /** The servers that its clients write to. Absent in 0.6.0. */
-  readonly writeNodes?: readonly NodeAddress[];
+  /** Absent in 0.6.0. */
+  readonly addresses?: ServerAddresses;
 };
 
 // The previous release writes this JSON too: do not rename a field or kind, and make new fields optional.
@@ -98,9 +98,7 @@ const inheritedState = z.object({
   sockets: z.array(z.object({ name: z.string(), descriptor: z.int() })),
   disabled: z.array(z.string()).exactOptional(),
   blocks: z.array(statementBlockSchema).exactOptional(),
-  writeNodes: z
-    .array(z.object({ id: z.int().transform(nodeId), hostname: z.string(), port: z.int() }))
-    .exactOptional(),
+  addresses: z.record(z.string(), z.string()).exactOptional(),
 });
 
 const backendView = z

@@ -9,7 +9,11 @@ import { PgpoolError } from "../../../core/base/errors.ts";
 import type { Log } from "../../../core/base/ports.ts";
 import { type ClusterState, hasPrimary, type NodeId } from "../../../core/base/state.ts";
 import type { Config } from "../../../core/config/schema.ts";
-import { movesCluster } from "../../../core/config/server_move.ts";
+import {
+  hasNewAddress,
+  type ServerAddresses,
+  serverAddresses,
+} from "../../../core/config/server_move.ts";
 import { parsePrimaryRecord, serverOf } from "../../../core/failover/primary/primary_record.ts";
 import type { StatementBlock } from "../../../core/reports/console/statement_blocks.ts";
 import type { ControlPlane } from "../../../proxy/failover/control_plane.ts";
@@ -63,8 +67,9 @@ export class Predecessor {
   readonly #exited = Promise.withResolvers<void>();
   readonly #nodeResponse = Promise.withResolvers<UpgradeMessage>();
   readonly #isSupported: boolean;
-  readonly #writeNodes: InheritedState["writeNodes"];
-  #writesElsewhere = false;
+  /** The addresses that the old process is known to use. */
+  #addresses: ServerAddresses | undefined;
+  #usesOtherServers = false;
   /** Commands with a pending response, by id. */
   readonly #pending = new Map<number, (isComplete: boolean) => void>();
   #log: Log | undefined;
@@ -81,8 +86,8 @@ export class Predecessor {
     return this.#exited.promise;
   }
 
-  private constructor({ sockets, disabled = [], blocks, writeNodes }: InheritedState) {
-    this.#writeNodes = writeNodes;
+  private constructor({ sockets, disabled = [], blocks, addresses }: InheritedState) {
+    this.#addresses = addresses;
     this.#isSupported = blocks !== undefined;
     this.disabled = disabled;
     this.blocks = blocks ?? [];
@@ -221,17 +226,28 @@ export class Predecessor {
     throw new PgpoolError("the new process could not find the primary");
   }
 
-  /** Finds out whether the old process writes to other servers than this one will. */
+  /** Finds out whether the old process uses other servers than this one will. */
   compareServers(config: Config, primaryStore: StatusStore | undefined): void {
-    if (this.#writeNodes !== undefined) {
-      this.#writesElsewhere = movesCluster(this.#writeNodes, config);
-      return;
-    }
-    const recorded = recordedServer(primaryStore);
-    this.#writesElsewhere =
-      recorded !== undefined &&
-      config.cluster_source === "static" &&
-      !config.backends.map(serverOf).includes(recorded);
+    // 0.6.0 reports no addresses, so only its record of the primary can show a change.
+    if (this.#addresses === undefined) this.#usesOtherServers = lacksPrimary(config, primaryStore);
+    this.#compareAddresses(config);
+  }
+
+  #compareAddresses(config: Config): void {
+    const addresses = serverAddresses(config);
+    this.#usesOtherServers ||= hasNewAddress(this.#addresses ?? {}, addresses);
+    this.#addresses = { ...addresses, ...this.#addresses };
+  }
+
+  /** Passes on a reload. The old process may reject the files, so it cannot follow a new address. */
+  reload(config: Config): void {
+    this.#compareAddresses(config);
+    this.#reloadOrDisconnect();
+  }
+
+  #reloadOrDisconnect(): void {
+    if (this.#usesOtherServers) this.disconnectClients();
+    else this.send({ kind: "reload" });
   }
 
   /** Stops the old process, so that two primaries never take writes. */
@@ -248,8 +264,7 @@ export class Predecessor {
   takeOver(): void {
     this.#accept();
     this.send({ kind: "started" });
-    if (this.#writesElsewhere) this.disconnectClients();
-    else this.send({ kind: "reload" }); // the configuration may have new servers
+    this.#reloadOrDisconnect(); // the configuration may have additional servers
   }
 
   /** Startup failed, so the old process continues. */
@@ -305,12 +320,16 @@ function statusKind(state: ClusterState): "servers" | "primary_lost" | undefined
   return state.lostPrimary === undefined ? undefined : "primary_lost";
 }
 
-/** The address in pgpool_primary. `LastPrimary` reports an unusable file. */
-function recordedServer(store: StatusStore | undefined): string | undefined {
+/** Whether the configuration lacks the address in pgpool_primary. */
+function lacksPrimary(config: Config, store: StatusStore | undefined): boolean {
+  const { backends, backend_clustering_mode: mode, cluster_source: source } = config;
+  // Other modes do not maintain the file.
+  if (mode !== "streaming_replication" || source !== "static") return false;
   try {
-    return parsePrimaryRecord(new TextDecoder().decode(store?.read())).server;
+    const { server } = parsePrimaryRecord(new TextDecoder().decode(store?.read()));
+    return server !== undefined && !backends.map(serverOf).includes(server);
   } catch {
-    return undefined;
+    return false; // `LastPrimary` reports an unusable file
   }
 }
 

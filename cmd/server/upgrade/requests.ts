@@ -10,7 +10,7 @@ import { lstatSync, readFileSync, writeFileSync } from "node:fs";
 import { getuid } from "node:process";
 import { z } from "zod";
 import type { Log } from "../../../core/base/ports.ts";
-import { writeNodes } from "../../../core/config/server_move.ts";
+import type { ServerAddresses } from "../../../core/config/server_move.ts";
 import { ConsoleError } from "../../../core/reports/console/command.ts";
 import type { SharedSocket } from "../../../proxy/transport/conn.ts";
 import type { WatchdogHandover } from "../../../watchdog/host/host_side.ts";
@@ -42,6 +42,7 @@ type UpgradeDeps = CommandTarget & {
   readonly pidFile: string;
   /** The listening sockets; undefined when they cannot be shared. */
   readonly sockets: () => readonly SharedSocket[] | undefined;
+  readonly addresses: () => ServerAddresses;
   readonly recovery: { readonly isRunning: boolean };
   /** Why the process or watchdog state prevents an upgrade, if it does. */
   readonly blocker: () => string | undefined;
@@ -182,7 +183,7 @@ export class UpgradeRequests {
       sockets: sockets.map(({ name }, i) => ({ name, descriptor: FIRST_DESCRIPTOR + 1 + i })),
       disabled: clients.local.gate.named,
       blocks: this.#server.blocks.all,
-      writeNodes: writeNodes(cluster.state),
+      addresses: this.#server.addresses(),
     };
     log.write("LOG", `starting ${file} to take over from this process`);
     const child = spawn(file, [...args, ...process.argv.slice(2)], {

@@ -108,6 +108,26 @@ test("the old process uses a node that a reload adds, and a drain of it waits fo
   expect(await readsOnStandby(old)).toBe(false);
 }, 60_000);
 
+test.each(["the upgrade", "a later reload"])(
+  "clients of the old process are disconnected if %s gives a database a new address",
+  async (step) => {
+    await using scope = new Scope();
+    const poolsFile = `${scope.makeDir("pools")}/pools.ini`;
+    const setPort = (port: number) =>
+      Bun.write(poolsFile, `[databases]\ntest = host=${primary.host} port=${port}\n`);
+    await setPort(primary.port);
+    const { old, pgpool, mustUpgrade } = await fixture(scope, { pools_file: poolsFile }, [primary]);
+    if (step === "a later reload") {
+      await mustUpgrade();
+      await old.rows(insert);
+    }
+    await setPort(standby.port);
+    await (step === "the upgrade" ? mustUpgrade() : pgpool.pcp(["reload_config"]));
+    await old.closed();
+  },
+  60_000,
+);
+
 test("no client misses a write of the other process, and the cache works when the old one has ended", async () => {
   await using scope = new Scope();
   const config = { memory_cache_enabled: true, read_consistency: "global" };
