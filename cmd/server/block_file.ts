@@ -1,6 +1,6 @@
 /** Saves the blocked statements across restarts. File errors are logged, and never prevent a block. */
-import { readFileSync } from "node:fs";
-import { join } from "node:path";
+import { closeSync, constants, fstatSync, openSync, readFileSync, statSync } from "node:fs";
+import { dirname, join } from "node:path";
 import { z } from "zod";
 import type { Log } from "../../core/base/ports.ts";
 import {
@@ -24,10 +24,10 @@ export class BlockFile {
   readonly #name: string;
   readonly #log: Log;
 
-  /** Without `workDir`, the file is in the user's state directory. Several pgpools may share that. */
+  /** Without `workDir`, the file is in the user's state directory. Several pgpools may share either. */
   constructor(workDir: string | undefined, port: number, log: Log) {
     this.#directory = workDir;
-    this.#name = workDir === undefined ? `pgpool_blocks.${port}` : "pgpool_blocks";
+    this.#name = `pgpool_blocks.${port}`;
     this.#log = log;
   }
 
@@ -36,7 +36,7 @@ export class BlockFile {
     if (directory === undefined) return [];
     const path = join(directory, this.#name);
     try {
-      return fileSchema.parse(JSON.parse(readFileSync(path, "utf8"))).blocks;
+      return fileSchema.parse(JSON.parse(readTrusted(path))).blocks;
     } catch (error) {
       if (codeOf(error) === "ENOENT") return [];
       const isMalformed = error instanceof z.ZodError || error instanceof SyntaxError;
@@ -62,5 +62,17 @@ export class BlockFile {
         hint: "A restart will undo this change. Set work_dir to a writable directory.",
       });
     }
+  }
+}
+
+/** In a directory such as /tmp, any user could have created the file, a symlink or a FIFO. */
+function readTrusted(path: string): string {
+  const file = openSync(path, constants.O_RDONLY | constants.O_NOFOLLOW | constants.O_NONBLOCK);
+  try {
+    const owners = [process.geteuid?.(), 0, statSync(dirname(path)).uid];
+    if (!owners.includes(fstatSync(file).uid)) throw new Error("another user owns the file");
+    return readFileSync(file, "utf8");
+  } finally {
+    closeSync(file);
   }
 }

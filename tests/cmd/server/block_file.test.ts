@@ -1,5 +1,13 @@
 import { afterEach, beforeEach, expect, test } from "bun:test";
-import { mkdtempSync, readdirSync, rmSync, statSync, writeFileSync } from "node:fs";
+import {
+  chownSync,
+  mkdtempSync,
+  readdirSync,
+  rmSync,
+  statSync,
+  symlinkSync,
+  writeFileSync,
+} from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { BlockFile } from "../../../cmd/server/block_file.ts";
@@ -28,19 +36,19 @@ async function start(inherited?: readonly (typeof block)[], workDir = directory)
 
 test("format version 1 is read, without the blocks that expired meanwhile", async () => {
   const blocks = [block, { ...block, query_id: "f".repeat(16), expires_at: 2 }];
-  writeFileSync(join(directory, "pgpool_blocks"), JSON.stringify({ version: 1, blocks }));
+  writeFileSync(join(directory, "pgpool_blocks.9999"), JSON.stringify({ version: 1, blocks }));
   expect((await start()).all).toEqual([block]);
 });
 
 test("blocks from an upgrade are saved privately, until the last is lifted", async () => {
   await start([block]);
-  expect(statSync(join(directory, "pgpool_blocks")).mode & 0o777).toBe(0o600);
+  expect(statSync(join(directory, "pgpool_blocks.9999")).mode & 0o777).toBe(0o600);
   await (await start()).unblock(block.query_id);
   expect(readdirSync(directory)).toEqual([]);
 });
 
 test.each(["", "{", '{"version":2,"blocks":[]}'])("the file %j causes a warning", async (text) => {
-  writeFileSync(join(directory, "pgpool_blocks"), text);
+  writeFileSync(join(directory, "pgpool_blocks.9999"), text);
   expect((await start()).all).toEqual([]);
   expect(logged).toEqual([expect.stringContaining("could not read the blocked statements")]);
 });
@@ -50,4 +58,18 @@ test("a block applies even if it cannot be saved", async () => {
   await list.block({ queryId: block.query_id, durationMs: undefined, force: true });
   expect(list.all).toHaveLength(1);
   expect(logged).toContain("could not save the blocked statements");
+});
+
+test("pgpools that share a directory do not share blocks, even through a symlink", async () => {
+  new BlockFile(directory, 9998, log).write([block]);
+  expect((await start()).all).toEqual([]);
+  symlinkSync("pgpool_blocks.9998", join(directory, "pgpool_blocks.9999"));
+  expect((await start()).all).toEqual([]);
+});
+
+test.skipIf(process.geteuid?.() !== 0)("another user's file is not trusted", async () => {
+  await start([block]);
+  chownSync(join(directory, "pgpool_blocks.9999"), 12345, 12345);
+  expect((await start()).all).toEqual([]);
+  expect(logged).toContainEqual(expect.stringContaining("could not read the blocked statements"));
 });
