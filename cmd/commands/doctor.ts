@@ -67,8 +67,9 @@ export const doctorCommand: Command<typeof flags> = defineCommand({
     "[OPTION]... URL...",
   ],
   flags,
-  notes: `Without -f or URLs, it examines the default pgpool.conf or, if that has no servers, this user's
-pgpool that was started from URLs. URLs are interpreted as by "pgpool serve".
+  notes: `Without -f or URLs, it examines the default pgpool.conf or, if that has no servers, the files
+that "pgpool init" wrote to the current directory, or this user's pgpool that was started from URLs.
+URLs are interpreted as by "pgpool serve".
 
 Uses the pool_hba.conf and pcp.conf of the running pgpool, or else those that a start would. The
 password for -U comes from PGPASSWORD or pool_passwd. --compare reads every table in full, and

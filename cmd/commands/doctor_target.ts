@@ -18,20 +18,21 @@ import { readUrlFile } from "../server/auth/url_file.ts";
 import type { Description } from "../server/control_service.ts";
 import type { ServerFiles } from "./check.ts";
 import { findInstance, type Instance } from "./doctor_running.ts";
-import { isUnconfigured } from "./implied_server.ts";
+import { isUnconfigured, withInitConfig } from "./implied_server.ts";
 import { readUrlSetup, testLogins } from "./url_setup.ts";
 
 export type Target = { readonly files: ServerFiles & ConfigLocation; readonly instance: Instance };
 type Options = ConfigOptions & { readonly "url-file"?: string; readonly endpoints?: true };
 
 export async function findTarget(
-  options: Options,
+  given: Options,
   operands: readonly string[],
   call: Invocation,
 ): Promise<Target> {
-  const urlFile = options["url-file"];
+  const urlFile = given["url-file"];
   const urls = [...(urlFile === undefined ? [] : readUrlFile(urlFile)), ...operands];
-  if (urls.length > 0) return await urlTarget(options, urls, call);
+  if (urls.length > 0) return await urlTarget(given, urls, call);
+  const options = await withInitConfig(given);
   const location = locateConfig(options);
   const instance = findInstance(location);
   const fromFile = targetOf(location, instance);

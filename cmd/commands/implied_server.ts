@@ -1,6 +1,6 @@
 /**
- * Finds the server that `check`, `reload`, `stop` and `upgrade` mean without -f. Like `pcp`, they
- * leave scripts alone: nothing here applies if the default configuration has a server.
+ * Finds the server that `check`, `doctor`, `reload`, `stop` and `upgrade` mean without -f. Like
+ * `pcp`, they leave scripts alone: nothing here applies if the default configuration has a server.
  */
 import { existsSync } from "node:fs";
 import { serverRule } from "../../core/config/checks.ts";

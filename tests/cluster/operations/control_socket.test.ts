@@ -148,6 +148,10 @@ test("in init's directory, the commands need no options and ignore another insta
   appendFileSync(join(cwd, "pgpool.conf"), 'default_pool_size = "37"\n');
   expect((await here("check")).stdout).toContain(`${cwd}/pgpool.conf: no errors`);
   expect(await here("reload")).toMatchObject({ code: 0 });
+  expect(await here("doctor")).toMatchObject({
+    code: 0,
+    stdout: expect.not.stringContaining("not running"),
+  });
   expect((await here("console", "SHOW CONFIG")).stdout).toMatch(/default_pool_size +\| 37/);
   expect(await run(["console"], {}, "PAUSE\nRESUME\nbogus\n", cwd)).toMatchObject({
     code: 1,
