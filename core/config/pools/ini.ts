@@ -106,7 +106,7 @@ export function parseOptions(setting: Setting): ReadonlyMap<string, string> {
         `syntax error in entry "${setting.name}": option ${count} ${cause}`,
         setting,
         {
-          hint: "Write key=value, with single quotes around a value that contains spaces.",
+          hint: `Write key=value, with single quotes around a value that contains spaces. ${commentHint(setting.value) ?? ""}`.trim(),
         },
       );
     const [, key, gap, quoted, bare = ""] = option.exec(setting.value) ?? [];
@@ -121,6 +121,10 @@ export function parseOptions(setting: Setting): ReadonlyMap<string, string> {
   }
   return options;
 }
+
+/** For invalid text. A `;` or `#` directly after a value is part of it, as in a password. */
+export const commentHint = (text: string): string | undefined =>
+  /\S[;#]/.test(text) ? "If ; or # starts a comment, put a space before it." : undefined;
 
 /** The inverse of `parseOptions`. */
 export const formatOptions = (options: ReadonlyMap<string, string>): string =>

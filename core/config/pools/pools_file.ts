@@ -8,7 +8,7 @@ import { INT_MAX } from "../parameters/param.ts";
 import { POOL_MODES, type PoolMode } from "../pool_modes.ts";
 import { hasTlsOptions } from "../server_tls.ts";
 import { doubleQuotesHint } from "../value.ts";
-import { type IniSetting, parseIni, parseOptions } from "./ini.ts";
+import { commentHint, type IniSetting, parseIni, parseOptions } from "./ini.ts";
 
 export type Pools = {
   /** By the name that clients use. The fallback entry is `*`. */
@@ -223,7 +223,11 @@ function optionsOf<T extends OptionTypes>(setting: IniSetting, types: T): Option
     if (type === COUNT && text === "-1") continue; // PgBouncer's value for "not set"
     options[key] = type.parse(text);
     if (options[key] === undefined)
-      throw invalid(setting, `${key} must be ${type.expected}`, doubleQuotesHint(text));
+      throw invalid(
+        setting,
+        `${key} must be ${type.expected}`,
+        doubleQuotesHint(text) ?? commentHint(text),
+      );
   }
   return options as Options<T>;
 }

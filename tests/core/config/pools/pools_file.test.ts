@@ -49,6 +49,11 @@ describe("syntax", () => {
       expect(() => loadPools(entries, conf)).toThrow(expect.objectContaining({ hint }));
   });
 
+  test.each(["dbname=shop# c", "dbname='shop';c", "pool_size=5;c"])("%j gets a hint", (options) => {
+    const hint = expect.stringContaining("put a space before it");
+    expect(() => loadPools(`app = ${options}`)).toThrow(expect.objectContaining({ hint }));
+  });
+
   test("formatted entries are read back unchanged", () => {
     const [name, password] = ['a "b" = c', "it's #1; x=y"];
     const value = formatOptions(new Map([["password", password]]));
