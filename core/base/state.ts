@@ -78,7 +78,9 @@ export type BackendNode = {
   /** It is the primary, and its WAL writes hang. Only monitored with built-in promotion. */
   readonly isWalStalled?: boolean;
   /** The result of the last streaming replication check, if it was bad. Only for reports. */
-  readonly checkFault?: "check_failed" | "not_streaming" | undefined;
+  readonly checkFault?: "check_failed" | "not_streaming" | "second_primary" | undefined;
+  /** The error of the last check that failed. */
+  readonly checkError?: string | undefined;
   /** Why its WAL replay is paused. */
   readonly replayPause?: string | undefined;
   readonly replicationState: string;
@@ -115,6 +117,8 @@ export type ClusterState = {
   readonly ongoing?: OngoingTransition | undefined;
   /** The lost primary, until there is a new one or the search for it has ended. */
   readonly lostPrimary?: NodeId | undefined;
+  /** Why built-in promotion has not replaced the lost primary. Only for reports. */
+  readonly promotionWaitReason?: string | undefined;
   /** With built-in promotion: detached nodes that are attached once they stream from the primary. */
   readonly rejoinable?: readonly NodeId[];
   /** The lineage of the current or last primary in streaming replication. Survives a restart. */
@@ -202,7 +206,13 @@ export function withNode(
 export function withPrimary(state: ClusterState, primary: NodeId | undefined): ClusterState {
   if (state.primary === primary) return state;
   const lostPrimary = primary === undefined ? (state.primary ?? state.lostPrimary) : undefined;
-  return { ...state, version: state.version + 1, primary, lostPrimary };
+  return {
+    ...state,
+    version: state.version + 1,
+    primary,
+    lostPrimary,
+    promotionWaitReason: undefined,
+  };
 }
 
 /** The difference between two snapshots. */

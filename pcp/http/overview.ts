@@ -2,6 +2,7 @@
 
 import { truncateBytes } from "../../core/base/truncate.ts";
 import { clusterFindings, verdictOf } from "../../core/failover/diagnosis/verdict.ts";
+import { standaloneServersOf } from "../../core/failover/servers/standalone.ts";
 import { redactPasswords } from "../../core/log/redact.ts";
 import { decodeWatchdogInfo } from "../../core/pcp/watchdog_info.ts";
 import { type Client, clientsOf, WAITING_FOR_SERVER } from "../../core/reports/view/clients.ts";
@@ -23,6 +24,7 @@ export async function overviewOf(services: PcpServices, now: number): Promise<Ov
       const { kind, node, message } = finding;
       return { kind, node_id: node ?? null, verdict: verdictOf([finding]), message };
     }),
+    standalone_servers: standaloneServersOf(view.config),
     blockers: blockersOf(view, summary),
     watchdog: view.config.use_watchdog ? await watchdogOf(services) : null,
   };

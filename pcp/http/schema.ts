@@ -258,6 +258,10 @@ export const overviewSchema = summarySchema.extend({
     .array(z.object({ kind: z.string(), node_id: count.nullable(), verdict, message: z.string() }))
     .readonly()
     .describe("from the periodic checks and the configuration, most severe first"),
+  standalone_servers: z
+    .array(z.string())
+    .readonly()
+    .describe("of the pools file, which are not monitored"),
   blockers: z.array(sessionSchema).readonly().describe("the clients at the head of lock chains"),
   watchdog: z
     .object({

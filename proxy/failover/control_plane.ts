@@ -230,6 +230,7 @@ export class ControlPlane implements ClusterControl, EngineControl {
         const request = { kind: "attach", node, asBefore } as const;
         void this.#failover.request(request, { confirmed: true });
       },
+      reportWaitReason: (why) => controller.setPromotionWaitReason(why),
       reportWalStall: (node, isWalStalled) => controller.report(node, { isWalStalled }),
       // No retries, since the old primary must be probed again before another attempt.
       fence: (lost, nextPrimary) =>

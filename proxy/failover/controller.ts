@@ -46,6 +46,7 @@ export type NodeReport = Pick<
   | "isUnreachable"
   | "isWalStalled"
   | "checkFault"
+  | "checkError"
   | "replayPause"
   | "delay"
   | "delayByTime"
@@ -239,6 +240,12 @@ export class Controller {
 
   setMayHaveDiverged(mayHaveDiverged: boolean): void {
     this.#publish({ ...this.#state, version: this.#state.version + 1, mayHaveDiverged });
+  }
+
+  setPromotionWaitReason(promotionWaitReason: string | undefined): void {
+    const state = this.#state;
+    if (state.primary !== undefined || state.promotionWaitReason === promotionWaitReason) return;
+    this.#publish({ ...state, version: state.version + 1, promotionWaitReason });
   }
 
   setPrimary(id: NodeId | undefined): void {

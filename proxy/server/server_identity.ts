@@ -29,8 +29,8 @@ export async function identifyServer(
 /** For a primary. */
 const lineageSql = `SELECT ${primaryTimelineSql}, ${systemIdentifierSql}`;
 
-export async function lineageOf(backend: Backend): Promise<Lineage | undefined> {
-  const [row] = await queryRows(backend, lineageSql);
+export async function lineageOf(backend: Backend, query = queryRows): Promise<Lineage | undefined> {
+  const [row] = await query(backend, lineageSql);
   const [timeline, systemIdentifier] = [Number.parseInt(row?.[0] ?? "", 16), row?.[1]];
   return timeline > 0 && systemIdentifier ? { systemIdentifier, timeline } : undefined;
 }

@@ -15,11 +15,17 @@ import { pauseMessage } from "../replication/paused_replay.ts";
 
 /** `name` is such as `node 1 (db1:5432)`. */
 export type Fault =
-  | { readonly kind: "no_writable_node" }
+  | { readonly kind: "no_writable_node"; readonly hasStandaloneServers?: boolean }
+  | { readonly kind: "not_promoted"; readonly reason: string }
+  | { readonly kind: "not_monitored"; readonly names: readonly string[] }
   | { readonly kind: "split_brain"; readonly names: readonly string[] }
   | { readonly kind: "detached"; readonly name: string; readonly byOperator: boolean }
-  | { readonly kind: "check_failed" | "not_streaming"; readonly name: string }
-  | { readonly kind: "foreign"; readonly name: string; readonly reason?: string }
+  | { readonly kind: "not_streaming"; readonly name: string }
+  | {
+      readonly kind: "check_failed" | "foreign";
+      readonly name: string;
+      readonly reason?: string | undefined;
+    }
   | {
       readonly kind: "replay_paused";
       readonly node: NodeId;
@@ -35,7 +41,19 @@ type Description = {
 export function describeFault(fault: Fault): Description {
   switch (fault.kind) {
     case "no_writable_node":
-      return { impact: "outage", message: "the running pgpool has no backend that accepts writes" };
+      return {
+        impact: "outage",
+        message: fault.hasStandaloneServers
+          ? "writes fail, except in databases on standalone servers"
+          : "the running pgpool has no backend that accepts writes",
+      };
+    case "not_promoted":
+      return { impact: "outage", message: `no standby is promoted: ${fault.reason}` };
+    case "not_monitored":
+      return {
+        impact: "note",
+        message: `standalone servers are not monitored: ${fault.names.join(", ")}`,
+      };
     case "split_brain":
       return { impact: "data", message: `split brain: ${fault.names.join(" and ")} are primaries` };
     case "detached":
@@ -43,16 +61,17 @@ export function describeFault(fault: Fault): Description {
         ? { impact: "note", message: `${fault.name} was detached by an operator` }
         : { impact: "failover", message: `${fault.name} is detached in the running pgpool` };
     case "check_failed":
-      return { impact: "outage", message: `${fault.name} failed its last check` };
+      return { impact: "outage", message: `${fault.name} failed its last check${suffixOf(fault)}` };
     case "not_streaming":
       return {
         impact: "failover",
         message: `${fault.name} is a standby that is not streaming WAL`,
       };
-    case "foreign": {
-      const reason = fault.reason === undefined ? "" : `: ${fault.reason}`;
-      return { impact: "data", message: `${fault.name} does not replicate the primary${reason}` };
-    }
+    case "foreign":
+      return {
+        impact: "data",
+        message: `${fault.name} does not replicate the primary${suffixOf(fault)}`,
+      };
     case "replay_paused":
       return {
         impact: fault.mayBePromoted ? "failover" : "configuration",
@@ -61,24 +80,32 @@ export function describeFault(fault: Fault): Description {
   }
 }
 
+const suffixOf = ({ reason }: { readonly reason?: string | undefined }): string =>
+  reason === undefined ? "" : `: ${reason}`;
+
 export const nodeName = ({ id, hostname, port }: BackendNode): string =>
   `node ${id} (${hostname}:${port})`;
 
-/** The most serious fault of an attached node, according to its last checks. */
+/** The most serious fault of a node, according to its last checks. */
 export function faultOf(
   cluster: ClusterState,
   node: BackendNode,
   mayBePromoted = true,
 ): Fault | undefined {
-  if (!isLive(node)) return undefined;
   const name = nodeName(node);
-  if (!isAvailable(node) || node.checkFault === "check_failed")
-    return { kind: "check_failed", name };
+  const primary = cluster.nodes.find(({ id }) => id === cluster.primary);
+  const splitBrain: Fault | undefined = primary && {
+    kind: "split_brain",
+    names: [nodeName(primary), name],
+  };
+  if (!isLive(node)) return node.checkFault === "second_primary" ? splitBrain : undefined;
+  if (node.checkFault === "check_failed")
+    return { kind: "check_failed", name, reason: node.checkError };
+  if (!isAvailable(node)) return { kind: "check_failed", name };
   if (node.id === cluster.primary) return undefined;
   if (node.isForeign) return { kind: "foreign", name };
-  const primary = cluster.nodes.find(({ id }) => id === cluster.primary);
   if (cluster.mode === "streaming_replication" && primary && areTwoPrimaries(primary, node))
-    return { kind: "split_brain", names: [nodeName(primary), name] };
+    return splitBrain;
   if (node.checkFault === "not_streaming") return { kind: "not_streaming", name };
   if (node.replayPause === undefined) return undefined;
   return { kind: "replay_paused", node: node.id, cause: node.replayPause, mayBePromoted };

@@ -2,6 +2,7 @@
 
 import { type BackendNode, type ClusterState, isLive, type NodeId } from "../../base/state.ts";
 import type { Config } from "../../config/schema.ts";
+import { standaloneServersOf } from "../servers/standalone.ts";
 import { diagnose, type Impact, sortBySeverity } from "./diagnosis.ts";
 import { describeFault, type Fault, faultOf, hasWritableNode, nodeName } from "./faults.ts";
 
@@ -30,11 +31,16 @@ export function clusterFindings(
   const add = (fault: Fault | undefined, node?: NodeId) => {
     if (fault !== undefined) findings.push({ kind: fault.kind, node, ...describeFault(fault) });
   };
-  if (!hasWritableNode(cluster)) add({ kind: "no_writable_node" });
+  const names = standaloneServersOf(config);
+  if (!hasWritableNode(cluster))
+    add({ kind: "no_writable_node", hasStandaloneServers: names.length > 0 });
+  if (cluster.promotionWaitReason !== undefined)
+    add({ kind: "not_promoted", reason: cluster.promotionWaitReason });
+  if (names.length > 0) add({ kind: "not_monitored", names });
   for (const node of cluster.nodes) {
     const { id, status } = node;
-    if (isLive(node)) add(faultOf(cluster, node, config.backends[id]?.failover_priority !== 0), id);
-    else if (status !== "unused")
+    add(faultOf(cluster, node, config.backends[id]?.failover_priority !== 0), id);
+    if (!isLive(node) && status !== "unused")
       add({ kind: "detached", name: nodeName(node), byOperator: isDetachedByOperator(node) }, id);
   }
   for (const { impact, message } of diagnose(config, [])) {

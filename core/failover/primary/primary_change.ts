@@ -3,7 +3,7 @@
  * two primaries, the most recently promoted wins.
  */
 
-import type { Lineage } from "../../base/state.ts";
+import type { Lineage, ServerIdentity } from "../../base/state.ts";
 import { type BackendNode, type ClusterState, isLive, type NodeId } from "../../base/state.ts";
 import type { BackendConfig, Config } from "../../config/schema.ts";
 import { type RoleReport, supersedes } from "./primary.ts";
@@ -42,6 +42,19 @@ export function detectPrimaryChange(input: PrimaryChangeInput): PrimaryChange | 
 /** A node that an operator detached may have been promoted on purpose, as a separate copy. */
 export const isWatched = (node: BackendNode, { primary, lineage }: ClusterState): boolean =>
   primary !== undefined && lineage !== undefined && node.status === "down" && !node.isRetired;
+
+/** Empty unless the server responded as a primary. */
+export type PrimaryProbe = {
+  readonly lineage?: Lineage | undefined;
+  readonly identity?: ServerIdentity | undefined;
+};
+
+/** For a detached node, whose address may also just lead to the primary. */
+export function isSecondPrimary({ lineage, identity }: PrimaryProbe, state: ClusterState): boolean {
+  const current = state.nodes.find(({ id }) => id === state.primary)?.identity;
+  if (identity !== undefined && current !== undefined) return identity.id !== current.id;
+  return supersedes(lineage, state.lineage) || supersedes(state.lineage, lineage);
+}
 
 /**
  * What to do about a detached node that is a primary with this lineage. It replaces an older primary

@@ -3,8 +3,17 @@
  * Sessions see it as a raw cluster of one node that is always up.
  */
 import { type ClusterState, nodeId } from "../../base/state.ts";
-import type { PoolServer } from "../../config/pools/resolve.ts";
+import { type PoolServer, serverOf } from "../../config/pools/resolve.ts";
 import type { Config } from "../../config/schema.ts";
+
+/** Each as `host:port`. An entry with its own TLS settings may also name a node. */
+export function standaloneServersOf(config: Config): readonly string[] {
+  const entries = [...(config.pools?.databases.values() ?? [])];
+  const servers = entries.flatMap((entry) => serverOf(config, entry) ?? []);
+  const addresses = servers.flatMap(({ hosts, port }) => hosts.map((host) => `${host}:${port}`));
+  const nodes = config.backends.map(({ hostname, port }) => `${hostname}:${port}`);
+  return [...new Set(addresses).difference(new Set(nodes))];
+}
 
 export const standaloneState = ({ hosts, port }: PoolServer, now: number): ClusterState => ({
   version: 0,

@@ -36,19 +36,21 @@ export function eventsBetween(
   return events;
 }
 
-/** Faults of attached nodes that began or ended. A change of status or primary resets them. */
+/** Faults of nodes that began or ended. A change of status or primary resets them. */
 function faultEvents(
   before: ClusterState,
   after: ClusterState,
   at: number,
 ): readonly ClusterEvent[] {
-  return after.nodes.filter(isLive).flatMap((node) => {
+  return after.nodes.flatMap((node) => {
     const old = before.nodes[node.id];
     const fault = faultOf(after, node);
     if (fault?.kind === (old && faultOf(before, old))?.kind) return [];
     if (fault !== undefined) return { at, node: node.id, text: describeFault(fault).message };
     const isReset = old?.status !== node.status || before.primary !== after.primary;
-    return isReset ? [] : { at, node: node.id, text: `${nodeName(node)} is healthy again` };
+    return isReset || !isLive(node)
+      ? []
+      : { at, node: node.id, text: `${nodeName(node)} is healthy again` };
   });
 }
 

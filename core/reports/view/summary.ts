@@ -1,8 +1,15 @@
 /** Builds the status summary that summary_schema.ts defines. */
 
-import { roleOf } from "../../base/state.ts";
+import {
+  type BackendNode,
+  type ClusterState,
+  isLive,
+  roleOf,
+  settledPrimaryOrMain,
+} from "../../base/state.ts";
 import { productVersion } from "../../base/version.ts";
 import { usesTransactionPooling } from "../../config/pool_modes.ts";
+import { hasWritableNode } from "../../failover/diagnosis/faults.ts";
 import { isAvailable } from "../../failover/health/readiness.ts";
 import {
   costliestCauses,
@@ -181,7 +188,7 @@ function nodesOf(view: AdminView): readonly NodeSummary[] {
         port: node.port,
         status: node.status,
         available: isAvailable(node),
-        role: roleOf(cluster, node.id),
+        role: knownRoleOf(cluster, node),
         weight: node.weight,
         delay: isKnown ? node.delay / (node.delayByTime ? 1_000_000 : 1) : null,
         delay_unit: node.delayByTime ? "seconds" : "bytes",
@@ -200,6 +207,15 @@ function nodesOf(view: AdminView): readonly NodeSummary[] {
         },
       };
     });
+}
+
+/** Like Pgpool-II, `roleOf` calls every node a standby until a primary is detected. */
+function knownRoleOf(cluster: ClusterState, node: BackendNode): NodeSummary["role"] {
+  const role = roleOf(cluster, node.id);
+  const isAssumed =
+    role === "standby" && cluster.primary === undefined && node.serverRole !== "standby";
+  if (!isAssumed || !isLive(node)) return role;
+  return node.id === settledPrimaryOrMain(cluster) && hasWritableNode(cluster) ? "main" : "unknown";
 }
 
 function countsOf(view: AdminView, now: number): StatusSummary["clients"] {

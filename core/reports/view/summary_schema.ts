@@ -16,7 +16,9 @@ const nodeSchema = z.object({
   port: count,
   status: z.enum(["unused", "waiting", "up", "down", "quarantine"]),
   available: z.boolean().describe("whether the server is attached and responds"),
-  role: z.enum(["primary", "standby", "main", "replica"]),
+  role: z
+    .enum(["primary", "standby", "main", "replica", "unknown"])
+    .describe("until a primary is detected, main gets the writes"),
   weight: count.describe("load balancing weight, 0 to 1"),
   delay: count.nullable().describe("null if unknown"),
   delay_unit: z.enum(["bytes", "seconds"]),

@@ -137,7 +137,9 @@ function nodeBox(
     event.preventDefault();
     onNode(node);
   };
-  const finding = node.available ? findings.find((each) => each.node_id === node_id) : undefined;
+  const finding = findings.find(
+    (each) => each.node_id === node_id && (node.available || each.kind === "split_brain"),
+  );
   const detail = faultLabels[finding?.kind ?? ""] ?? (role === "standby" ? lagText(node) : "");
   const state = detail === "" ? status : `${status} · ${detail}`;
   const tone = finding ? verdictTones[finding.verdict] : (statusClasses[status] ?? "");

@@ -37,14 +37,17 @@ function summaryOf(overview: Overview): readonly Child[] {
   ];
 }
 
-function verdictBadge({ verdict, nodes }: Overview): HTMLElement {
+function verdictBadge({ verdict, nodes, standalone_servers: others }: Overview): HTMLElement {
   const used = nodes.filter(({ status }) => status !== "unused");
   const up = used.filter(({ available }) => available).length;
-  const servers = `${up < used.length ? `${up} of ` : ""}${counted(used.length, "server")} up`;
+  const rest = others.length > 0 ? `, ${others.length} not monitored` : "";
+  const servers = `${up < used.length ? `${up} of ` : ""}${counted(used.length, "server")} up${rest}`;
   return badge(verdictTones[verdict], verdict === "ok" ? servers : `${verdict} · ${servers}`);
 }
 
-function primaryOf({ nodes, findings }: Overview): Child {
+function primaryOf({ nodes, findings, standalone_servers }: Overview): Child {
+  // A single node is then just one of several independent servers.
+  if (nodes.length === 1 && standalone_servers.length > 0) return undefined;
   if (findings.some(({ kind }) => kind === "no_writable_node")) return badge("bad", "no primary");
   const node = nodes.find(({ role }) => role === "primary" || role === "main");
   return (

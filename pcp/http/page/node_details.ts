@@ -10,7 +10,6 @@ export function showNode(node: NodeSummary, overview: Overview, refresh: () => v
   const { node_id, status, hostname, port } = node;
   const role = roleText(node);
   const findings = overview.findings.filter((finding) => finding.node_id === node_id);
-  const hasPrimary = overview.nodes.some((each) => each.role === "primary");
   const details: readonly (readonly [string, string])[] = [
     ["Address", `${hostname}:${port}`],
     ["State", `${status}, since ${formatTime(node.last_status_change)}`],
@@ -23,7 +22,7 @@ export function showNode(node: NodeSummary, overview: Overview, refresh: () => v
     ["Connections", `${node.connections}, ${node.connections_in_use} in use`],
     ["Statements", `${formatCount(node.statements)}, ${formatCount(node.errors)} errors`],
   ];
-  const buttons = nodeActions(node, hasPrimary).map((confirmation) =>
+  const buttons = nodeActions(node, overview).map((confirmation) =>
     h(
       "button",
       { type: "button", click: () => confirmAction(confirmation, refresh) },
@@ -35,7 +34,7 @@ export function showNode(node: NodeSummary, overview: Overview, refresh: () => v
 
 function nodeActions(
   { node_id, role, status, available }: NodeSummary,
-  hasPrimary: boolean,
+  { nodes, findings }: Overview,
 ): readonly Confirmation[] {
   const input = { node_id };
   const isLive = status === "up" || status === "waiting";
@@ -63,7 +62,9 @@ function nodeActions(
     action: "detach_node",
     input,
   };
-  if (role !== "standby" || !available) return [detach];
+  if ((role !== "standby" && role !== "unknown") || !available) return [detach];
+  const hasPrimary = nodes.some((each) => each.role === "primary");
+  const waiting = findings.find(({ kind }) => kind === "not_promoted");
   const promote = {
     title: `Promote node ${node_id}?`,
     verb: "Promote",
@@ -77,7 +78,7 @@ function nodeActions(
   };
   const force: Confirmation = {
     ...promote,
-    text: "There is no primary. Make sure that the old one is stopped, and not just unreachable.",
+    text: `There is no primary${waiting ? `, and ${waiting.message}` : ""}. Make sure that the old one is stopped, and not just unreachable.`,
     warning: "This forces the promotion. Commits that this standby has not received are lost.",
     input: { node_id, force: true },
   };

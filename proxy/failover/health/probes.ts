@@ -26,6 +26,7 @@ import {
 import {
   detectPrimaryChange,
   type PrimaryChange,
+  type PrimaryProbe,
 } from "../../../core/failover/primary/primary_change.ts";
 import { serverOf } from "../../../core/failover/primary/primary_record.ts";
 import type { ReplayState } from "../../../core/failover/replication/paused_replay.ts";
@@ -62,6 +63,9 @@ import { type Address, backendAt } from "../servers/backend_lookup.ts";
 import { queryStatsReaders } from "../servers/stats_readers.ts";
 import { delaysByCommand } from "./delay_command.ts";
 import { ForeignServers } from "./foreign_servers.ts";
+import { type Query, rememberRefusals } from "./refused_queries.ts";
+
+type CheckDeps = ProbeDeps & { readonly optionalQuery?: Query };
 
 /** One node's results in one round. */
 export type NodeProbe = Omit<RoleReport, "streamsFrom"> & {
@@ -147,7 +151,7 @@ const QUERY_TIMEOUT_MS = 10_000;
 const SEARCH_TIMEOUT_MS = 3000;
 
 export async function probeNode(
-  deps: ProbeDeps,
+  deps: CheckDeps,
   node: NodeId,
   signal: AbortSignal,
   maxTimeoutMs = QUERY_TIMEOUT_MS,
@@ -156,6 +160,7 @@ export async function probeNode(
   // A server that accepts the connection and then hangs must not block the check or startup.
   const limitMs = Math.min(deps.addressOf(node).connectTimeoutMs || maxTimeoutMs, maxTimeoutMs);
   const startedAt = Date.now();
+  const query = deps.optionalQuery ?? queryRows;
   return await withBackend(
     deps,
     node,
@@ -165,7 +170,7 @@ export async function probeNode(
       let error: BackendRefused | undefined;
       // Managed services lack some of these functions. The role must be known regardless.
       const optional = (sql: string) =>
-        queryRows(backend, sql).catch((cause: unknown) => {
+        query(backend, sql).catch((cause: unknown) => {
           if (!(cause instanceof BackendRefused)) throw cause;
           error ??= cause;
           return [];
@@ -188,9 +193,9 @@ export async function probeNode(
           inRecovery,
           lsn,
           replay,
-          replayState: await queryReplayState(backend),
+          replayState: await queryReplayState(backend, query),
           lacksFeedback: row?.[2] === "off",
-          isDisconnected: lsn !== undefined && (await isStreaming(backend)) === false,
+          isDisconnected: lsn !== undefined && (await isStreaming(backend, query)) === false,
           identity: identity && { ...identity, systemIdentifier },
           standbys: new Map(),
           source: sourceOf(receiver),
@@ -205,8 +210,8 @@ export async function probeNode(
         ]),
       );
       // An error here does not matter for the search.
-      const statsReaders = await queryStatsReaders(backend).catch(() => undefined);
-      const lineage = await lineageOf(backend).catch(() => undefined);
+      const statsReaders = await queryStatsReaders(backend, query).catch(() => undefined);
+      const lineage = await lineageOf(backend, query).catch(() => undefined);
       const needsWal = config.failover_method === "promote" && lineage !== undefined;
       return {
         wal: needsWal ? await queryWritableServer(backend) : undefined,
@@ -217,7 +222,7 @@ export async function probeNode(
         lineage,
         standbys,
         statsReaders,
-        replayState: await queryReplayState(backend),
+        replayState: await queryReplayState(backend, query),
         error,
       };
     },
@@ -234,32 +239,37 @@ const streamingSql = `SELECT EXISTS (SELECT
   FROM pg_catalog.pg_stat_wal_receiver WHERE pid IS NOT NULL AND COALESCE(status, 'streaming') = 'streaming')`;
 
 /** Undefined if the server refuses the query, as some managed services do. */
-export async function isStreaming(backend: Backend): Promise<boolean | undefined> {
+export async function isStreaming(
+  backend: Backend,
+  query = queryRows,
+): Promise<boolean | undefined> {
   try {
-    return (await queryRows(backend, streamingSql))[0]?.[0] === "t";
+    return (await query(backend, streamingSql))[0]?.[0] === "t";
   } catch (error) {
     if (error instanceof BackendRefused) return undefined;
     throw error;
   }
 }
 
-type Role = { readonly result: ProbedRole; readonly lineage?: Lineage | undefined };
+type Role = PrimaryProbe & { readonly result: ProbedRole };
 
 /** Returns undefined if the server is unreachable. */
 async function probeRole(
-  deps: ProbeDeps,
+  deps: CheckDeps,
   node: NodeId,
   signal: AbortSignal,
 ): Promise<Role | undefined> {
   const limit = { timeoutMs: SEARCH_TIMEOUT_MS, signal };
+  const query = deps.optionalQuery;
   try {
     return await withBackend(deps, node, srCheckLogin(deps.config()), limit, async (backend) => {
       if (await isInRecovery(backend)) {
         return {
-          result: (await isStreaming(backend).catch(() => false)) ? "streaming" : "standby",
+          result: (await isStreaming(backend, query).catch(() => false)) ? "streaming" : "standby",
         };
       }
-      return { result: "primary", lineage: await lineageOf(backend).catch(() => undefined) };
+      const lineage = await lineageOf(backend, query).catch(() => undefined);
+      return { result: "primary", lineage, identity: await identifyServer(backend, Date.now()) };
     });
   } catch (error) {
     return classifyFailure(error) === "alive" ? { result: "reachable" } : undefined;
@@ -277,7 +287,7 @@ function sourceOf(row: readonly (string | undefined)[] | undefined): Address | u
 
 /** Probes the nodes concurrently. Errors go to `failed`. */
 export async function probeNodes(
-  deps: ProbeDeps,
+  deps: CheckDeps,
   nodes: readonly NodeId[],
   signal: AbortSignal,
   failed: (node: NodeId, error: unknown) => void,
@@ -374,6 +384,9 @@ const SHORT_INTERVAL_MS = 500;
 /** Interval while a node is expected to rejoin as a standby. */
 const FAILBACK_INTERVAL_MS = 2000;
 
+const failedNodes = ({ nodes }: ClusterState, reports: readonly NodeProbe[]) =>
+  nodes.filter((each) => isLive(each) && !reports.some(({ node }) => node === each.id));
+
 const noDelays: ReadonlyMap<NodeId, number> = new Map();
 
 export class StreamingCheck {
@@ -400,14 +413,17 @@ export class StreamingCheck {
   #hasUncheckedNode = false;
 
   constructor(ports: StreamingCheckPorts) {
-    this.#ports = ports;
-    const { controller, deps } = ports;
+    const optionalQuery = rememberRefusals(queryRows, ports.deps.config, () => performance.now());
+    const deps: CheckDeps = { ...ports.deps, optionalQuery };
+    this.#ports = { ...ports, deps };
+    const { controller } = ports;
     this.#replay = new ReplayMonitor(controller, deps.log);
     this.#foreign = new ForeignServers(deps.log);
     this.#detached = new DetachedNodes({
       state: () => controller.state,
       config: deps.config,
-      probe: async (node) => (await probeRole(deps, node, this.#stop.signal))?.lineage,
+      probe: async (node) => (await probeRole(deps, node, this.#stop.signal)) ?? {},
+      report: (node, checkFault) => controller.report(node, { checkFault }),
       attach: (node) => {
         if (ports.mayCheck()) ports.attachPromoted(node);
       },
@@ -593,6 +609,8 @@ export class StreamingCheck {
     // With replication_delay_source_cmd the delays are measured in the regular rounds.
     const byCommand = deps.config().replication_delay_source_cmd !== "";
     this.#report(reports, primary, byCommand ? noDelays : undefined);
+    // No round runs during the search. With the check off, none would clear the fault afterwards.
+    this.#reportFailures(state, reports, this.#isOn || primary === undefined);
     this.#detachIneligible(reports, primary);
     if (primary === undefined) return undefined;
     for (const { node, inRecovery } of reports) {
@@ -797,13 +815,17 @@ export class StreamingCheck {
   }
 
   /** Clears the stale role of servers that did not respond. */
-  #clearUnreachable({ nodes }: ClusterState, reports: readonly NodeProbe[]): void {
-    const unreachable = nodes.filter(({ id }) => !reports.some(({ node }) => node === id));
-    const checkFault = this.#ports.deps.config().sr_check_user === "" ? undefined : "check_failed";
-    for (const node of unreachable) {
-      if (isLive(node))
-        this.#ports.controller.report(node.id, { serverRole: "unknown", checkFault });
-    }
+  #clearUnreachable(state: ClusterState, reports: readonly NodeProbe[]): void {
+    for (const { id } of failedNodes(state, reports))
+      this.#ports.controller.report(id, { serverRole: "unknown" });
+    this.#reportFailures(state, reports, true);
+  }
+
+  #reportFailures(state: ClusterState, reports: readonly NodeProbe[], isFault: boolean): void {
+    const { controller, deps } = this.#ports;
+    const checkFault = isFault && deps.config().sr_check_user !== "" ? "check_failed" : undefined;
+    for (const { id } of failedNodes(state, reports))
+      controller.report(id, { checkFault, checkError: checkFault && this.#failures.get(id) });
   }
 
   #reportFalsePrimary(node: NodeId): void {

@@ -1,15 +1,20 @@
 /** Watches failed nodes for a promotion while the old primary is still in use. */
 
 import type { Log } from "../../../core/base/ports.ts";
-import type { ClusterState, Lineage, NodeId } from "../../../core/base/state.ts";
+import type { ClusterState, NodeId } from "../../../core/base/state.ts";
 import type { Config } from "../../../core/config/schema.ts";
-import { detachedNodeAction, isWatched } from "../../../core/failover/primary/primary_change.ts";
+import {
+  detachedNodeAction,
+  isSecondPrimary,
+  isWatched,
+  type PrimaryProbe,
+} from "../../../core/failover/primary/primary_change.ts";
 
 export type DetachedNodePorts = {
   readonly state: () => ClusterState;
   readonly config: () => Config;
-  /** Resolves to undefined unless the server is a primary. */
-  readonly probe: (node: NodeId) => Promise<Lineage | undefined>;
+  readonly probe: (node: NodeId) => Promise<PrimaryProbe>;
+  readonly report: (node: NodeId, fault: "second_primary" | undefined) => void;
   readonly attach: (node: NodeId) => void;
   readonly log: Log;
 };
@@ -31,11 +36,13 @@ export class DetachedNodes {
   }
 
   async #checkNode(node: NodeId): Promise<void> {
-    const { state, config, probe, attach, log } = this.#ports;
+    const { state, config, probe, report, attach, log } = this.#ports;
     this.#probing.add(node);
-    const lineage = await probe(node);
+    const found = await probe(node);
     this.#probing.delete(node);
-    const action = detachedNodeAction(node, lineage, state(), config());
+    if (state().nodes[node]?.status === "down")
+      report(node, isSecondPrimary(found, state()) ? "second_primary" : undefined);
+    const action = detachedNodeAction(node, found.lineage, state(), config());
     if (action === "attach") attach(node);
     if (action !== "warn") this.#warned.delete(node);
     else if (!this.#warned.has(node)) {

@@ -89,6 +89,7 @@ export type PromotionPorts = {
   readonly resume: (lost: NodeId) => void;
   /** Queues an attach request. `asBefore`: the node is the lost primary. */
   readonly attach: (node: NodeId, asBefore: boolean) => void;
+  readonly reportWaitReason: (why: string | undefined) => void;
   readonly reportWalStall: (node: NodeId, isStalled: boolean) => void;
   /** Runs fence_command for the lost primary and its successor; true when it has succeeded. */
   readonly fence: (lost: NodeId, nextPrimary: NodeId) => Promise<boolean>;
@@ -365,6 +366,7 @@ export class Promotion {
 
   /** Suppresses consecutive duplicates. */
   #logWaitReason(why: string): void {
+    this.#ports.reportWaitReason(why);
     if (this.#lastWaitReason === why) return;
     this.#lastWaitReason = why;
     this.#ports.log.write("WARNING", "no standby is promoted", { detail: why, hint: FORCE_HINT });
@@ -617,8 +619,9 @@ export class Promotion {
     why: string,
     setSuccessor?: (node: NodeId) => Promise<void>,
   ): Promise<NodeId | undefined> {
-    const { log } = this.#ports;
+    const { log, reportWaitReason } = this.#ports;
     log.write("LOG", `promoting node ${node}`, { detail: why });
+    reportWaitReason(undefined);
     try {
       // The slots for the other standbys must exist before the new primary writes WAL.
       const absent = this.#ports.state().nodes.flatMap((each) => (isLive(each) ? [] : each.id));
@@ -644,11 +647,15 @@ export class Promotion {
         limitMs,
       );
       if (!done) {
-        log.write("WARNING", `node ${node} did not become the primary in time`);
+        const message = `node ${node} did not become the primary in time`;
+        log.write("WARNING", message);
+        reportWaitReason(message);
         return undefined;
       }
     } catch (error) {
-      log.write("WARNING", `node ${node} could not be promoted`, { detail: reasonOf(error) });
+      const [message, detail] = [`node ${node} could not be promoted`, reasonOf(error)];
+      log.write("WARNING", message, { detail });
+      reportWaitReason(`${message}: ${detail}`);
       return undefined;
     }
     log.write("LOG", `node ${node} is promoted`);

@@ -48,9 +48,12 @@ const replayStateSql = (major: number) => `SELECT
   ${HOT_STANDBY_LIMITS.map((name) => `pg_catalog.current_setting('${name}')`)}`;
 
 /** Undefined if the server refuses the query, as some managed services do. */
-export async function queryReplayState(backend: Backend): Promise<ReplayState | undefined> {
+export async function queryReplayState(
+  backend: Backend,
+  query = queryRows,
+): Promise<ReplayState | undefined> {
   try {
-    const [[isPaused, hasTarget, ...values] = []] = await queryRows(
+    const [[isPaused, hasTarget, ...values] = []] = await query(
       backend,
       replayStateSql(backend.major),
     );

@@ -13,8 +13,11 @@ const readersSql = `WITH RECURSIVE reader (id) AS (
   UNION SELECT member FROM pg_catalog.pg_auth_members JOIN reader ON roleid = id)
   SELECT rolname FROM pg_catalog.pg_roles JOIN reader ON oid = id`;
 
-export async function queryStatsReaders(backend: Backend): Promise<ReadonlySet<string>> {
-  const rows = await queryRows(backend, readersSql);
+export async function queryStatsReaders(
+  backend: Backend,
+  query = queryRows,
+): Promise<ReadonlySet<string>> {
+  const rows = await query(backend, readersSql);
   return new Set(rows.map(([name]) => name ?? ""));
 }
 

@@ -1,6 +1,6 @@
 /** The dashboard's verdict and node actions, in a real browser. The tests share one cluster, in order. */
 import { afterAll, beforeAll, expect } from "bun:test";
-import { writeFileSync } from "node:fs";
+import { rmSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { Browser } from "../harness/browser.ts";
 import { healthCheckConfig } from "../harness/failover_fixture.ts";
@@ -186,11 +186,40 @@ browserTest("detaching the primary warns of a failover, and Promote ends the out
   await browser.untilText("#summary", "no primary");
   await expectVerdict(browser, "bad");
   await browser.untilText("#findings", "no backend that accepts writes");
+  await browser.untilText("#findings", "no standby is promoted: ");
 
   await browser.until(`!document.querySelector("#summary").textContent.includes("in progress")`);
   await openAction(browser, 2, "Promote");
   expect(await browser.text("dialog .warnings")).toContain("are lost");
+  expect(await browser.text("dialog")).toContain("no standby is promoted: ");
   await confirm(browser);
   await browser.untilText("#summary", "primary: node 2");
   expect(await third.isInRecovery()).toBe(false);
+  expect(await browser.text("#findings")).not.toContain("no standby is promoted: ");
+});
+
+browserTest("a failed node that accepts writes is a split brain", async () => {
+  const browser = await openDashboard();
+  await first.stop();
+  await browser.untilText("#findings", `node 0 (127.0.0.1:${first.port}) is detached in`);
+  rmSync(join(first.dataDir, "standby.signal"), { force: true });
+  await first.start();
+  await expectVerdict(browser, "bad", "split brain");
+  await browser.untilText(`${node(0)}.bad`, "second primary");
+  await first.stop();
+  await browser.until(`!document.querySelector("#findings").textContent.includes("split brain")`);
+});
+
+browserTest("a check user who cannot log in from the start is an outage", async () => {
+  const browser = await openDashboard();
+  pgpool.reload({
+    sr_check_user: "mistyped",
+    failover_method: "command",
+    search_primary_node_timeout: 0,
+  });
+  await pgpool.kill();
+  await pgpool.start();
+  await browser.untilText("#findings", "failed its last check: ");
+  await expectVerdict(browser, "bad", 'role "mistyped" does not exist');
+  await browser.untilText(node(2), "unknown");
 });

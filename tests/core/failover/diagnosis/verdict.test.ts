@@ -6,8 +6,9 @@ import {
   withNode,
 } from "../../../../core/base/state.ts";
 import { clusterFindings, verdictOf } from "../../../../core/failover/diagnosis/verdict.ts";
+import { summarize } from "../../../../core/reports/view/summary.ts";
 import { load } from "../../config/files.ts";
-import { AT, cluster } from "../../reports/views.ts";
+import { AT, cluster, view } from "../../reports/views.ts";
 
 const servers = `backend_hostname0 = 'a' backend_port0 = 5432 backend_hostname1 = 'b' backend_port1 = 5432
   health_check_period = 10 health_check_user = 'pgpool' sr_check_user = 'pgpool'`;
@@ -51,6 +52,16 @@ test.each<[string, ClusterState, string]>([
     changed(0, { status: "down" }, leaderless),
     "critical no_writable_node detached",
   ],
+  [
+    "a detached former primary that accepts writes",
+    changed(1, { status: "down", checkFault: "second_primary" }),
+    "critical split_brain detached",
+  ],
+  [
+    "a refused promotion",
+    changed(0, { status: "down" }, { ...leaderless, promotionWaitReason: "it lags" }),
+    "critical no_writable_node not_promoted detached",
+  ],
   ["only standbys", changed(0, { serverRole: "standby" }, leaderless), "critical no_writable_node"],
   ["unknown roles", changed(0, { serverRole: "unknown" }, leaderless), "ok"],
 ])("the verdict on %s", (_, state, expected) => {
@@ -59,4 +70,34 @@ test.each<[string, ClusterState, string]>([
 
 test("a configuration that fails doctor is a warning", () => {
   expect(judge(cluster, "")).toBe("warning configuration");
+});
+
+test("standalone servers are named once, and are not part of an outage", () => {
+  const { config } = load("pools_file = 'p.ini' backend_hostname0 = 'a' backend_port0 = 5432", {
+    "/etc/p.ini": "[databases]\nx = host=a\ny = host=c\nz = host=c",
+  });
+  const messages = (state: ClusterState) =>
+    clusterFindings(state, config, () => false).map(({ message }) => message);
+  expect(messages(cluster)).toEqual(["standalone servers are not monitored: c:5432"]);
+  expect(messages(changed(0, { isUnreachable: true }))[0]).toContain(
+    "except in databases on standalone",
+  );
+});
+
+test.each<[string, ClusterState, string]>([
+  ["a detected primary", cluster, "primary standby"],
+  [
+    "failed role checks",
+    changed(1, { serverRole: "unknown" }, changed(0, { serverRole: "unknown" }, leaderless)),
+    "main unknown",
+  ],
+  ["only standbys", changed(0, { serverRole: "standby" }, leaderless), "standby standby"],
+])("the roles with %s", (_, state, expected) => {
+  const { nodes } = summarize({ ...view, cluster: state }, AT, []);
+  expect(
+    nodes
+      .slice(0, 2)
+      .map(({ role }) => role)
+      .join(" "),
+  ).toBe(expected);
 });

@@ -5,6 +5,7 @@ import type { RoleReport } from "../../../../core/failover/primary/primary.ts";
 import {
   detachedNodeAction,
   detectPrimaryChange,
+  isSecondPrimary,
   stalePrimaries,
 } from "../../../../core/failover/primary/primary_change.ts";
 import { clusterOf, configOf } from "../../../proxy/routing/rules.ts";
@@ -92,4 +93,15 @@ test.each([
 ] as const)("a detached primary %j on %j with %j: %p", (node, found, settings, action) => {
   const state = { ...clusterOf([{}, { status: "down", ...node }]), lineage: lineage(2) };
   expect(detachedNodeAction(nodeId(1), found, state, configOf(settings).config)).toBe(action);
+});
+
+test("a detached node is a second primary unless its address leads to the primary", () => {
+  const identity = { id: "a", inRecovery: false, address: "", startedAt: 0 };
+  const lineage = { systemIdentifier: "1", timeline: 2 };
+  const state = { ...clusterOf([{ identity }, { status: "down" }]), primary: nodeId(0), lineage };
+  const others = [{ identity: { ...identity, id: "b" } }, { lineage: { ...lineage, timeline: 1 } }];
+  expect(others.filter((found) => !isSecondPrimary(found, state))).toEqual([]);
+  expect([{}, { identity }, { lineage }].filter((found) => isSecondPrimary(found, state))).toEqual(
+    [],
+  );
 });
