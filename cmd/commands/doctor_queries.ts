@@ -19,9 +19,10 @@ const SERVER_INFO_QUERY = `
          current_setting('hot_standby_feedback')`;
 
 const SYSTEM_ID_QUERY = "SELECT system_identifier FROM pg_control_system()";
+/** After a restart, the received position can be behind the replayed one. */
 const REPLAY_LAG_QUERY = `
   SELECT extract(epoch FROM now() - pg_last_xact_replay_timestamp())
-  WHERE pg_last_wal_receive_lsn() <> pg_last_wal_replay_lsn()`;
+  WHERE pg_last_wal_receive_lsn() > pg_last_wal_replay_lsn()`;
 
 export async function readServerInfo(server: Backend, name: string): Promise<ServerInfo> {
   const sentAt = Date.now();
