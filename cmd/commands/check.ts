@@ -160,6 +160,7 @@ function watchdogWarnings(
     config: () => config,
     discardsStatus: false,
     pathOf,
+    onQuorum: () => {},
     log,
     query: async () => false,
   });

@@ -127,7 +127,7 @@ function reattachHint(
 }
 
 function stateAdvice(
-  { detached, acceptsWrites, reloadError, blocks }: RuntimeState,
+  { detached, acceptsWrites, hasQuorum, reloadError, blocks }: RuntimeState,
   config: Config,
   hasControlSocket = false,
 ): readonly Advice[] {
@@ -147,6 +147,12 @@ function stateAdvice(
     advice.push({
       ...describeFault({ kind: "no_writable_node" }),
       fix: "Start and attach the primary, or promote a standby.",
+    });
+  }
+  if (hasQuorum === false) {
+    advice.push({
+      ...describeFault({ kind: "no_quorum" }),
+      fix: 'Start or reconnect the other pgpools. "pgpool pcp watchdog_info" shows their state.',
     });
   }
   if (reloadError !== undefined) {

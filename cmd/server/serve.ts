@@ -618,6 +618,7 @@ class Server {
         predecessor?.requirePrimary(cluster);
         this.#watchMembers(components);
         watchdog?.onPrimarySearchDone();
+        watchdog?.reportQuorum(); // an upgrade inherits the quorum without a notice
       }
       if (!control.stopping) await clients.start();
       if (!control.stopping) {
@@ -724,6 +725,7 @@ class Server {
       discardsStatus: this.#options.discardStatus,
       config: () => this.#config,
       pathOf: (name) => this.#path(name),
+      onQuorum: (hasQuorum) => this.#runtimeState.recordQuorum(hasQuorum),
       log,
       query: async ({ hostname, pgpoolPort }) => {
         const { wd_interval, wd_lifecheck_query, ...config } = this.#config;

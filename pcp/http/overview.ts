@@ -16,7 +16,14 @@ export async function overviewOf(services: PcpServices, now: number): Promise<Ov
   await services.refresh();
   const view = services.view();
   const summary = summarize(view, now, services.events());
-  const findings = clusterFindings(view.cluster, view.config, services.isDetachedByOperator);
+  const { cluster, config } = view;
+  const watchdog = config.use_watchdog ? await watchdogOf(services) : null;
+  const findings = clusterFindings(
+    cluster,
+    config,
+    services.isDetachedByOperator,
+    watchdog?.quorum,
+  );
   return {
     ...summary,
     verdict: verdictOf(findings),
@@ -24,9 +31,9 @@ export async function overviewOf(services: PcpServices, now: number): Promise<Ov
       const { kind, node, message } = finding;
       return { kind, node_id: node ?? null, verdict: verdictOf([finding]), message };
     }),
-    standalone_servers: standaloneServersOf(view.config),
+    standalone_servers: standaloneServersOf(config),
     blockers: blockersOf(view, summary),
-    watchdog: view.config.use_watchdog ? await watchdogOf(services) : null,
+    watchdog,
   };
 }
 
@@ -50,9 +57,10 @@ function blockersOf(view: AdminView, { locks, now }: StatusSummary): readonly Se
 
 async function watchdogOf(services: PcpServices): Promise<Overview["watchdog"]> {
   const info = decodeWatchdogInfo(await services.watchdogInfo(-1));
+  const address = info.nodes[0]?.delegateIp ?? "";
   return {
     quorum: info.quorumStatus >= 0,
-    virtual_address: info.nodes[0]?.delegateIp ?? "",
+    virtual_address: address === "Not_Set" ? "" : address,
     members: info.nodes.map(({ nodeName, hostName, pgpoolPort, stateName }) => {
       return { name: nodeName, hostname: hostName, port: pgpoolPort, state: stateName };
     }),

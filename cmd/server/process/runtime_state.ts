@@ -43,6 +43,9 @@ const runtimeState = z.object({
     }),
   ),
   acceptsWrites: z.boolean(),
+  /** Absent without a watchdog. */
+  hasQuorum: z.boolean().optional(),
+
   reloadCount: z.int(),
   /** The changes that the last reload could not apply. */
   unapplied: z.array(z.string()).readonly(),
@@ -92,6 +95,10 @@ export class RuntimeStateFile {
         return { id, hostname, port, byOperator: this.#operatorDetaches.has(node) };
       });
     this.#update({ detached, acceptsWrites: settledPrimaryOrMain(cluster) !== undefined });
+  }
+
+  recordQuorum(hasQuorum: boolean): void {
+    this.#update({ hasQuorum });
   }
 
   recordUnapplied(unapplied: readonly string[]): void {

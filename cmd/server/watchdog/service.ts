@@ -69,6 +69,7 @@ export type WatchdogOptions = LifeCheckOptions & {
   readonly replicaFile?: ReplicaFile | undefined;
   /** Resolves a path from pgpool.conf. */
   readonly pathOf: (name: string) => string;
+  readonly onQuorum: (hasQuorum: boolean) => void;
 };
 
 /** Server components that are created after the watchdog. */
@@ -451,9 +452,14 @@ export class Watchdog implements WatchdogPeers {
 
   // --- Watchdog events ---
 
+  reportQuorum(): void {
+    this.#options.onQuorum(this.#service.view.quorum >= 0);
+  }
+
   #onNotice(notice: Notice): void {
     const server = this.#server;
     if (server === undefined) return;
+    this.reportQuorum();
     const { cluster } = server;
     switch (notice) {
       case "state_changed":

@@ -16,6 +16,7 @@ import { pauseMessage } from "../replication/paused_replay.ts";
 /** `name` is such as `node 1 (db1:5432)`. */
 export type Fault =
   | { readonly kind: "no_writable_node"; readonly hasStandaloneServers?: boolean }
+  | { readonly kind: "no_quorum" }
   | { readonly kind: "not_promoted"; readonly reason: string }
   | { readonly kind: "not_monitored"; readonly names: readonly string[] }
   | { readonly kind: "split_brain"; readonly names: readonly string[] }
@@ -47,6 +48,8 @@ export function describeFault(fault: Fault): Description {
           ? "writes fail, except in databases on standalone servers"
           : "the running pgpool has no backend that accepts writes",
       };
+    case "no_quorum":
+      return { impact: "failover", message: "the watchdog cluster has no quorum" };
     case "not_promoted":
       return { impact: "outage", message: `no standby is promoted: ${fault.reason}` };
     case "not_monitored":

@@ -26,6 +26,7 @@ export function clusterFindings(
   cluster: ClusterState,
   config: Config,
   isDetachedByOperator: (node: BackendNode) => boolean,
+  hasQuorum = true,
 ): readonly ClusterFinding[] {
   const findings: ClusterFinding[] = [];
   const add = (fault: Fault | undefined, node?: NodeId) => {
@@ -36,6 +37,7 @@ export function clusterFindings(
     add({ kind: "no_writable_node", hasStandaloneServers: names.length > 0 });
   if (cluster.promotionWaitReason !== undefined)
     add({ kind: "not_promoted", reason: cluster.promotionWaitReason });
+  if (!hasQuorum) add({ kind: "no_quorum" });
   if (names.length > 0) add({ kind: "not_monitored", names });
   for (const node of cluster.nodes) {
     const { id, status } = node;

@@ -174,7 +174,8 @@ function pgpoolBox(
   const label = paused.length > 0 ? "paused" : role;
   const statusClass = paused.length > 0 ? "warn" : isHealthy ? "good" : "bad";
   return box(position, statusClass, {}, [
-    text(truncate(name), 20, "title"),
+    // A member's name is its address, its operating system and its host name.
+    text(truncate(name.split(" ").at(-1) ?? name), 20, "title"),
     text(truncate(`${hostname}:${port}`), 37, "small"),
     text(label === "" ? "serving" : label, 54, "small state"),
   ]);

@@ -11,6 +11,7 @@ import {
   eventually,
   freePort,
   Postgres,
+  runCommand,
   Scope,
   serverCertificate,
   superuser,
@@ -157,11 +158,16 @@ claim("without a quorum nothing is detached; when there is one again, it is deci
   for (const id of others) await cluster.pgpool(id).kill();
   const seen = cluster.nodes.map(({ id }) => (id === leader ? "LEADER" : "LOST"));
   await cluster.node(leader).untilView(seen.join(" "));
+  const { program, configPath } = cluster.pgpool(leader);
+  const doctor = async () => (await runCommand([program.path, "doctor", "-f", configPath])).stdout;
+  expect(await doctor()).toContain("has no quorum");
   await standby.stop("immediate");
   await untilSeen(leader, "up quarantine");
   expect(failover.calls()).toBe(before);
   await cluster.start(others);
   for (const id of [0, 1, 2]) await untilSeen(id, "up down");
+  expect(await doctor()).not.toContain("has no quorum");
+
   expect(failover.calls()).toBe(`${before}node=${leader} backend=1\n`);
 });
 

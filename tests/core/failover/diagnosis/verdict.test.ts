@@ -101,3 +101,9 @@ test.each<[string, ClusterState, string]>([
       .join(" "),
   ).toBe(expected);
 });
+
+test("a lost watchdog quorum is a warning", () => {
+  const { config } = load(`${servers} failover_command = 'true'`);
+  const findings = clusterFindings(cluster, config, () => false, false);
+  expect([verdictOf(findings), findings[0]?.kind]).toEqual(["warning", "no_quorum"]);
+});
