@@ -105,7 +105,7 @@ test("pool_nodes shows no delay for a diverged standby, and no state for a stopp
       expect(states.join(" ")).toMatch(expected);
       return true;
     });
-  await shows(/^0\/streaming \/$/);
+  await shows(/^0\/streaming \/foreign$/);
   await follower.stop();
   await shows(/^\d+\/ /);
 });
