@@ -71,6 +71,8 @@ test.each([
         num_init_children: 10,
         // Routing checks only the pool's next connection, which may lead to the diverged standby.
         server_lifetime: 1,
+        // A check that reaches the diverged standby would end all reads from this address.
+        sr_check_period: 3600,
       },
     });
     await pgpool.untilServing();
