@@ -1,4 +1,4 @@
-import { afterEach, beforeEach, expect, test } from "bun:test";
+import { afterEach, beforeEach, expect, spyOn, test } from "bun:test";
 import {
   chownSync,
   mkdtempSync,
@@ -67,9 +67,18 @@ test("pgpools that share a directory do not share blocks, even through a symlink
   expect((await start()).all).toEqual([]);
 });
 
-test.skipIf(process.geteuid?.() !== 0)("another user's file is not trusted", async () => {
-  await start([block]);
-  chownSync(join(directory, "pgpool_blocks.9999"), 12345, 12345);
-  expect((await start()).all).toEqual([]);
-  expect(logged).toContainEqual(expect.stringContaining("could not read the blocked statements"));
+test("another user's file in /tmp is not trusted", async () => {
+  const port = 65_536 + process.pid; // no pgpool has it
+  const path = `/tmp/pgpool_blocks.${port}`;
+  using cleanup = new DisposableStack();
+  cleanup.defer(() => rmSync(path, { force: true }));
+  const file = new BlockFile("/tmp", port, log);
+  file.write([block]);
+  expect(file.read()).toEqual([block]);
+
+  // Root's files are trusted, and only root can give a file away.
+  if (process.geteuid?.() === 0) chownSync(path, 12345, 12345);
+  cleanup.use(spyOn(process, "geteuid").mockReturnValue(12346));
+  expect(file.read()).toEqual([]);
+  expect(logged).toEqual([expect.stringContaining("could not read the blocked statements")]);
 });
