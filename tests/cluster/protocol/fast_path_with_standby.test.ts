@@ -87,10 +87,13 @@ describe.each(["session", "transaction"])("pool_mode = %s", (pool_mode) => {
     };
     const clients = await Promise.all([..."abcde"].map(work));
     expect(await primary.value("SELECT count(*) FROM notes", "test")).toBe("150");
-    expect(await pgpool.show("pool_backend_stats")).toMatchObject([
-      { select_cnt: "150", insert_cnt: "150", other_cnt: "300" },
+    const stats = await pgpool.show("pool_backend_stats");
+    expect(stats).toMatchObject([
+      { select_cnt: "150", insert_cnt: "150" },
       { select_cnt: "151", insert_cnt: "0", other_cnt: "150" }, // with the read of `untilServing`
     ]);
+    // A BEGIN that was sent alone also reaches the primary if its client then pauses for 10 ms.
+    expect(Number(stats[0]?.["other_cnt"])).toBeWithin(300, 300 + 75 + 1);
     await Promise.all(clients.map((client) => client.terminate()));
   });
 
