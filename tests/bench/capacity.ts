@@ -39,7 +39,8 @@ export async function benchCapacity(
 ): Promise<WorkloadResult[]> {
   await using scope = new Scope();
   const serverCount = Math.max(...[...loads.values()].map((load) => load.serverCount));
-  const [primary, ...standbys] = await startServers(scope, serverCount, cpuShare);
+  const limits = range(serverCount).map(() => new CpuLimit(cpuShare));
+  const [primary, ...standbys] = await startServers(scope, limits);
   const results: WorkloadResult[] = [];
   for (const [name, load] of loads) {
     await using poolerScope = new Scope();
@@ -50,16 +51,18 @@ export async function benchCapacity(
       console.log(await describeTestbed({ contenders: [...contenders, server] }, options));
       console.log(`* URL start, ${cpuShare} cores per server, ${roundCount} × ${seconds} s\n`);
     }
-    const run = (contender: Contender, isWarmUp: boolean) =>
-      measure(servers, contender, load, isWarmUp ? warmUpSeconds : seconds);
+    const run = (contender: Contender, isWarmUp: boolean) => {
+      // Under the limit, a slow machine would not reach a steady state during the warm-up.
+      for (const limit of limits) limit.setEnabled(!isWarmUp);
+      return measure(servers, contender, load, isWarmUp ? warmUpSeconds : seconds);
+    };
     results.push(await runRounds(name, contenders, roundCount, run));
   }
   console.log(renderCapacityReport(results, PEER));
   return results;
 }
 
-async function startServers(scope: Scope, count: number, cpuShare: number): Promise<Servers> {
-  const limits = range(count).map(() => new CpuLimit(cpuShare));
+async function startServers(scope: Scope, limits: readonly CpuLimit[]): Promise<Servers> {
   const settings = {
     shared_buffers: "128MB",
     wal_keep_size: "512MB",
@@ -72,7 +75,7 @@ async function startServers(scope: Scope, count: number, cpuShare: number): Prom
   const psql = [primary.program("psql"), "-X", urlOf(primary.port)] as const;
   await mustRun([...psql, "-v", "ON_ERROR_STOP=1", "-c", CAPACITY_SCHEMA, "-c", "VACUUM ANALYZE"]);
   const servers: [Postgres, ...Postgres[]] = [primary];
-  while (servers.length < count) servers.push(await primary.createStandby(settings));
+  while (servers.length < limits.length) servers.push(await primary.createStandby(settings));
   for (const [at, { pid }] of servers.entries()) limits[at]?.add(pid);
   return servers;
 }

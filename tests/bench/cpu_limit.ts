@@ -14,25 +14,31 @@ export class CpuLimitUnavailable extends Error {}
 export class CpuLimit {
   static #count = 0;
   readonly #dir: string;
+  readonly #isV1 = existsSync(join(V1_ROOT, "cpu.cfs_quota_us"));
+  readonly #periodUs: number;
 
   /** `share` is a fraction of one core. */
   constructor(share: number) {
-    const isV1 = existsSync(join(V1_ROOT, "cpu.cfs_quota_us"));
-    const dir = join(isV1 ? V1_ROOT : V2_ROOT, `pgpool-bench-${process.pid}-${CpuLimit.#count++}`);
-    const periodUs = Math.round(QUOTA_US / share);
-    const files = isV1
-      ? { "cpu.cfs_period_us": periodUs, "cpu.cfs_quota_us": QUOTA_US }
-      : { "cpu.max": `${QUOTA_US} ${periodUs}` };
-    this.#dir = dir;
+    const name = `pgpool-bench-${process.pid}-${CpuLimit.#count++}`;
+    this.#dir = join(this.#isV1 ? V1_ROOT : V2_ROOT, name);
+    this.#periodUs = Math.round(QUOTA_US / share);
     try {
-      if (!isV1 && !hasCpuController()) throw new Error(`no cpu controller in ${V2_ROOT}`);
-      mkdirSync(dir);
+      if (!this.#isV1 && !hasCpuController()) throw new Error(`no cpu controller in ${V2_ROOT}`);
+      mkdirSync(this.#dir);
       // Only an empty group can be removed. A scope's own exit handler stops its processes first.
       process.once("exit", () => this.#remove());
-      for (const [name, value] of Object.entries(files)) writeFileSync(join(dir, name), `${value}`);
+      this.setEnabled(true);
     } catch (error) {
       throw new CpuLimitUnavailable((error as Error).message);
     }
+  }
+
+  setEnabled(isEnabled: boolean): void {
+    const files = this.#isV1
+      ? { "cpu.cfs_period_us": this.#periodUs, "cpu.cfs_quota_us": isEnabled ? QUOTA_US : -1 }
+      : { "cpu.max": `${isEnabled ? QUOTA_US : "max"} ${this.#periodUs}` };
+    for (const [name, value] of Object.entries(files))
+      writeFileSync(join(this.#dir, name), `${value}`);
   }
 
   /** Later children inherit the group. */
