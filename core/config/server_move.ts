@@ -45,6 +45,16 @@ export function serverAddresses({ backends, cluster_source, pools }: Config): Se
   ]);
 }
 
-/** An added or removed node or entry is no change of address. */
+/** A database without an entry of its own uses the entry `*`. */
+function addressOf(addresses: ServerAddresses, key: string): string | undefined {
+  const name = /^database (.*)/s.exec(key)?.[1];
+  if (name === undefined) return addresses[key];
+  return addresses[key] ?? addresses["database *"]?.replace(/\/\*$/, () => `/${name}`);
+}
+
+/** A node or database that only one side has is no change of address. */
 export const hasNewAddress = (before: ServerAddresses, after: ServerAddresses): boolean =>
-  Object.entries(before).some(([key, address]) => (after[key] ?? address) !== address);
+  Object.keys({ ...before, ...after }).some((key) => {
+    const [old, current] = [addressOf(before, key), addressOf(after, key)];
+    return old !== undefined && current !== undefined && old !== current;
+  });
