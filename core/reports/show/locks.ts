@@ -39,13 +39,19 @@ function stateOf(session: Activity | undefined): string | null {
   return session?.awaitsStandby ? AWAITS_STANDBY : textOf(session?.state);
 }
 
-const standbyNote = (node: NodeId, { primary }: LockChain): readonly string[] =>
-  primary === undefined ? [] : [`The statements wait on node ${node}, which replayed this lock.`];
+/** A chain, and the node on which its statements wait. */
+type NodeChain = LockChain & { readonly node: NodeId };
+
+function standbyNote(chains: readonly NodeChain[]): readonly string[] {
+  const standbys = chains.filter(({ primary }) => primary !== undefined);
+  const names = standbys.map(({ node }) => `node ${node}`).join(" and ");
+  return names === "" ? [] : [`Statements wait on ${names}, which replayed this lock.`];
+}
 
 /** `node_id` is where the head runs, which is where it can be terminated. */
-const chainRow = (node: NodeId, chain: LockChain): LockRow => ({
-  node_id: chain.primary ?? node,
-  waiting: chain.waiting,
+const chainRow = (chain: NodeChain, all: readonly NodeChain[]): LockRow => ({
+  node_id: chain.primary ?? chain.node,
+  waiting: all.reduce((sum, { waiting }) => sum + waiting, 0),
   lock: textOf(describeLock(chain.lock)),
   database: textOf(chain.lock.database),
   pid: chain.pid || null,
@@ -54,15 +60,28 @@ const chainRow = (node: NodeId, chain: LockChain): LockRow => ({
   state: stateOf(chain.session),
   transaction_seconds: chain.session?.transactionSeconds ?? null,
   terminate: terminateStatement(chain) ?? null,
-  note: textOf([...standbyNote(node, chain), ...notesOf(chain)].join(" ")),
+  note: textOf([...standbyNote(all), ...notesOf(chain)].join(" ")),
 });
 
-export const lockRowsOf = (view: AdminView): readonly LockRow[] =>
-  view.cluster.nodes.flatMap(({ id }) => {
-    const { chains = [], error } = view.node(id).locks ?? {};
-    if (error === undefined) return chains.map((chain) => chainRow(id, chain));
-    return [{ ...UNKNOWN, node_id: id, note: textOf(`Could not check for lock waits: ${error}`) }];
-  });
+const keyOf = ({ primary, node, pid, lock }: NodeChain): string =>
+  JSON.stringify([primary ?? node, pid, lock.database, describeLock(lock)]);
+
+/** A session that blocks the same lock on several nodes has one row. */
+export function lockRowsOf(view: AdminView): readonly LockRow[] {
+  const reports = view.cluster.nodes.map(({ id }) => ({ node: id, ...view.node(id).locks }));
+  const found = reports.flatMap(({ node, chains = [], error }) =>
+    error === undefined ? chains.map((chain) => ({ ...chain, node })) : [],
+  );
+  const rows = [...Map.groupBy(found, keyOf).values()].flatMap((all) =>
+    all[0] === undefined ? [] : chainRow(all[0], all),
+  );
+  const failures = reports.flatMap(({ node, error }) =>
+    error === undefined
+      ? []
+      : { ...UNKNOWN, node_id: node, note: textOf(`Could not check for lock waits: ${error}`) },
+  );
+  return [...rows, ...failures];
+}
 
 export const showPoolLocks = (view: AdminView): Table =>
   typedTableOf(

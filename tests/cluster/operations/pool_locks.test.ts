@@ -132,9 +132,16 @@ test("on a standby, WAL replay is named only if the lock has no holder on the pr
   const pending = reader.rows("TABLE orders");
   const terminate = `SELECT pg_terminate_backend(${pid});`;
   expect(await untilChain(monitor)).toMatchObject([{ node_id: "0", pid, waiting: "1", terminate }]);
+  const pendingOnPrimary = primary.sql("TABLE orders");
+  const merged = await eventually(
+    () => locksOf(monitor),
+    (rows) => rows[0]?.["waiting"] === "2",
+  );
+  expect(merged).toMatchObject([{ node_id: "0", pid, note: expect.stringContaining("node 1") }]);
 
   await standby.sql("SELECT pg_wal_replay_pause()");
   await head.rows("COMMIT");
+  await pendingOnPrimary;
   const replay = await eventually(
     () => locksOf(monitor),
     (rows) => rows[0]?.["node_id"] === "1",
