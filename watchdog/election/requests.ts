@@ -205,6 +205,9 @@ export const kindOf = (status: NodeStatus): string => (status === "up" ? "waitin
 const reportedStatus = (status: NodeStatus): number =>
   status === "quarantine" ? STATUS_NUMBERS.waiting : STATUS_NUMBERS[status];
 
+const isKnownToBeRetired = ({ status, isRetired, wasDownAtStartup }: BackendNode): boolean =>
+  status === "down" && isRetired === true && !wasDownAtStartup;
+
 /**
  * `isSearched`: whether the search for the primary has ended, so that a missing one means that there is
  * none.
@@ -214,11 +217,13 @@ export function viewOf(
   isSearched: boolean,
   detached?: DetachedPrimary,
 ): BackendView {
+  const retired = state.nodes.filter(isKnownToBeRetired).map(({ id }) => id);
   return {
     status: {
       statuses: state.nodes.map(({ status }) => reportedStatus(status)),
       primary: state.primary ?? (isSearched ? -1 : -2),
       ...(state.rejoinable?.length ? { rejoinable: state.rejoinable } : {}),
+      ...(retired.length > 0 && { retired }),
       ...(detached && (state.ongoing === "failover" ? { detached } : { unreplaced: detached })),
     },
     quarantined: state.nodes.filter(({ status }) => status === "quarantine").map(({ id }) => id),
@@ -260,7 +265,9 @@ export function syncRequestOf(
   const sync = syncBackends(local, reported, state.mode === "streaming_replication");
   const statuses = new Map(sync.statuses.map((status, id) => [nodeId(id), status]));
   const rejoinable = reported.rejoinable?.map((id) => nodeId(id));
-  const request = { kind: "adopt", statuses, ...(rejoinable && { rejoinable }) } as const;
+  const retired = reported.retired?.map((id) => nodeId(id));
+  const lists = { ...(rejoinable && { rejoinable }), ...(retired && { retired }) };
+  const request = { kind: "adopt", statuses, ...lists } as const;
   const lost = reported.detached ?? reported.unreplaced;
   // This pgpool may have found the next primary already.
   if (lost !== undefined && statuses.get(nodeId(sync.primary)) !== "waiting") {

@@ -462,7 +462,7 @@ function respondWithBackends(step: Step, client: number, store: Store | undefine
     node.adopted = backends.modified;
     node.changes = backends.changes;
     node.hasNews = false; // this pgpool's own status is older
-    const { statuses, nodeName, detached, unreplaced, rejoinable } = backends;
+    const { statuses, nodeName, detached, unreplaced, rejoinable, retired } = backends;
     const isOld = isColdStart(step, store);
     const primary = isOld ? NO_PRIMARY : backends.primary;
     // The former primary may also be starting, so treat an old failover like an admin command and
@@ -471,6 +471,7 @@ function respondWithBackends(step: Step, client: number, store: Store | undefine
     const status = {
       ...{ statuses, primary, nodeName },
       ...(rejoinable && { rejoinable }),
+      ...(retired && { retired }),
       ...(detached && { detached: { ...detached, ...age } }),
       ...(unreplaced && { unreplaced: { ...unreplaced, ...age } }),
     };

@@ -7,6 +7,7 @@ export const backendStatusSchema = z.object({
   statuses: z.array(z.int()).readonly(),
   primary: z.int(),
   rejoinable: z.array(z.int()).readonly().exactOptional(),
+  retired: z.array(z.int()).readonly().exactOptional(),
   detached: detachedPrimary.exactOptional(),
   unreplaced: detachedPrimary.exactOptional(),
 });

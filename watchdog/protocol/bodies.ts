@@ -287,6 +287,8 @@ export type BackendStatus = {
   readonly unreplaced?: DetachedPrimary;
   /** See `ClusterState`. Omitted if empty. */
   readonly rejoinable?: readonly number[];
+  /** The nodes that an operator has detached. Omitted if empty. */
+  readonly retired?: readonly number[];
 };
 
 export type DetachedPrimary = { readonly node: number; readonly byOperator: boolean };
@@ -299,6 +301,7 @@ export const encodeBackendStatus = (status: BackendStatus): Uint8Array =>
     PrimaryNodeId: status.primary,
     NodeName: status.nodeName,
     RejoinableNodeIds: status.rejoinable,
+    RetiredNodeIds: status.retired,
     DetachedPrimaryId: status.detached?.node,
     DetachedByOperator: status.detached && Number(status.detached.byOperator),
     UnreplacedPrimaryId: status.unreplaced?.node,
@@ -311,6 +314,7 @@ export const decodeBackendStatus = (bytes: Uint8Array): BackendStatus | undefine
     primary: fields.int("PrimaryNodeId"),
     nodeName: fields.text("NodeName"),
     ...(fields.has("RejoinableNodeIds") && { rejoinable: fields.ints("RejoinableNodeIds") }),
+    ...(fields.has("RetiredNodeIds") && { retired: fields.ints("RetiredNodeIds") }),
     ...(fields.has("DetachedPrimaryId") && {
       detached: {
         node: fields.int("DetachedPrimaryId"),

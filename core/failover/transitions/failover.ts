@@ -411,6 +411,7 @@ function* syncStatus(
   {
     statuses,
     rejoinable = [],
+    retired = [],
     primary: reportedPrimary,
     isSearching = false,
     lostPrimary,
@@ -438,9 +439,12 @@ function* syncStatus(
   const mayBeSwitchover = byOperator === true && hasBuiltinSwitchover(before, rules);
   if (mayBeSwitchover && lostPrimary !== undefined && lostPrimary === before.primary)
     yield { kind: "drain", node: lostPrimary, timeoutMs: SWITCHOVER_DRAIN_MS };
+  // Clients may finish their work on a retired node, but never on a replaced primary.
+  const isPlanned = changed.every(([id]) => retired.includes(id) && id !== primaryOrMain(before));
   yield {
     kind: "change",
     statuses: new Map(changed),
+    byOperator: isPlanned && primary === before.primary && !isQuarantined,
     rejoinable,
     primary: { is: primary },
     lostPrimary,

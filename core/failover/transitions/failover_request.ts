@@ -35,6 +35,8 @@ export type FailoverRequest =
       readonly statuses: ReadonlyMap<NodeId, "unused" | "waiting" | "down">;
       readonly primary: NodeId | undefined;
       readonly rejoinable?: readonly NodeId[];
+      /** The nodes that an operator has detached. */
+      readonly retired?: readonly NodeId[];
       /** A peer is searching for the next primary, so writes wait. */
       readonly isSearching?: boolean;
       /** The primary being replaced. A newly started pgpool did not see it fail. */

@@ -67,16 +67,26 @@ claim("what one node alone cannot reach is left out by that one alone", async ()
   expect(failover.calls()).toBe("");
 });
 
-claim("an operator's word at any node is done by the leader and seen by the others", async () => {
-  const { id: leader } = await cluster.untilAgreed();
-  const requested = leader === 0 ? 1 : 0;
-  const order = (...words: string[]) => cluster.pgpool(requested).pcp(words);
-  expect(await order("detach_node", "-n", "1")).toMatchObject({ code: 0, stderr: "" });
-  for (const id of [0, 1, 2]) await untilSeen(id, "up down");
-  expect(failover.calls()).toBe(`node=${leader} backend=1\n`);
-  expect(await order("attach_node", "-n", "1")).toMatchObject({ code: 0, stderr: "" });
-  for (const id of [0, 1]) await untilSeen(id, "up up");
-});
+claim(
+  "an operator's command at any node runs on the leader, and is no failover for any node",
+  async () => {
+    const { id: leader } = await cluster.untilAgreed();
+    const requested = leader === 0 ? 1 : 0;
+    const order = (...words: string[]) => cluster.pgpool(requested).pcp(words);
+    expect(await order("detach_node", "-n", "1")).toMatchObject({ code: 0, stderr: "" });
+    for (const id of [0, 1, 2]) await untilSeen(id, "up down");
+    for (const id of [0, 1, 2]) {
+      const { summary } = JSON.parse((await cluster.pgpool(id).pcp(["status", "--json"])).stdout);
+      const detach = summary.events.findLast(({ text }: { text: string }) =>
+        text.includes(" is down"),
+      );
+      expect(detach).toMatchObject({ node_id: 1, failover: false });
+    }
+    expect(failover.calls()).toBe(`node=${leader} backend=1\n`);
+    expect(await order("attach_node", "-n", "1")).toMatchObject({ code: 0, stderr: "" });
+    for (const id of [0, 1]) await untilSeen(id, "up up");
+  },
+);
 
 claim("what most of them cannot reach is detached for all, once, by the leader", async () => {
   const { id: leader } = await cluster.untilAgreed();
