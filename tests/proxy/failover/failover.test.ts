@@ -446,6 +446,18 @@ describe("the queue of transitions", () => {
     expect(fixture.searches).toBe(0);
   });
 
+  test.each([
+    ["a standby that an operator detached", 1, [1], 0, true],
+    ["a failed standby", 1, [2], 0, false],
+    ["a primary that an operator detached", 0, [0], 1, false],
+  ])("whether clients may finish their work on %s", async (_, id, ids, primary, isRetired) => {
+    const { failover, controller } = new FailoverQueueFixture();
+    const statuses = new Map([[nodeId(id), "down"] as const]);
+    const retired = ids.map((each) => nodeId(each));
+    await failover.request({ kind: "adopt", statuses, primary: nodeId(primary), retired });
+    expect(controller.state.nodes[id]).toMatchObject({ status: "down", isRetired });
+  });
+
   test("a queued status without a primary does not clear one that was found meanwhile", async () => {
     const fixture = new FailoverQueueFixture();
     const adopt = (status: "waiting" | "down") => {
