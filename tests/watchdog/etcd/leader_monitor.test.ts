@@ -60,18 +60,17 @@ test("a never reached, firewalled or unmonitored peer is not gone", async () => 
 });
 
 test("reconnects back off if the peer closes every connection immediately", async () => {
-  let calls = 0;
+  const times: number[] = [];
   const proxy = createServer((socket) => {
-    calls++;
+    times.push(performance.now());
     socket.destroy();
   });
   const port = await freePort();
   proxy.listen(port, host);
   const { it, gone } = presence();
   it.watch({ host, port, lease: "7" });
-  await pause(1200);
+  await eventually(() => times.length >= 2);
   proxy.close();
-  expect(calls).toBeGreaterThan(1);
-  expect(calls).toBeLessThan(5);
+  expect((times[1] ?? 0) - (times[0] ?? 0)).toBeGreaterThan(900);
   expect(gone).toEqual([]);
 });
