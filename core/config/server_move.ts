@@ -45,16 +45,27 @@ export function serverAddresses({ backends, cluster_source, pools }: Config): Se
   ]);
 }
 
+const databaseOf = (key: string): string | undefined => /^database (.*)/s.exec(key)?.[1];
+
 /** A database without an entry of its own uses the entry `*`. */
 function addressOf(addresses: ServerAddresses, key: string): string | undefined {
-  const name = /^database (.*)/s.exec(key)?.[1];
+  const name = databaseOf(key);
   if (name === undefined) return addresses[key];
   return addresses[key] ?? addresses["database *"]?.replace(/\/\*$/, () => `/${name}`);
 }
 
-/** A node or database that only one side has is no change of address. */
-export const hasNewAddress = (before: ServerAddresses, after: ServerAddresses): boolean =>
-  Object.keys({ ...before, ...after }).some((key) => {
+/**
+ * The databases that have a new address; `all` if a node or the entry `*` has one. A node or database
+ * that only one side has is no change.
+ */
+export function movedDatabases(
+  before: ServerAddresses,
+  after: ServerAddresses,
+): readonly string[] | "all" {
+  const names = Object.keys({ ...before, ...after }).flatMap((key) => {
     const [old, current] = [addressOf(before, key), addressOf(after, key)];
-    return old !== undefined && current !== undefined && old !== current;
+    const isNew = old !== undefined && current !== undefined && old !== current;
+    return isNew ? (databaseOf(key) ?? "*") : [];
   });
+  return names.includes("*") ? "all" : names;
+}

@@ -10,7 +10,7 @@ import type { Log } from "../../../core/base/ports.ts";
 import { type ClusterState, hasPrimary, type NodeId } from "../../../core/base/state.ts";
 import type { Config } from "../../../core/config/schema.ts";
 import {
-  hasNewAddress,
+  movedDatabases,
   type ServerAddresses,
   serverAddresses,
 } from "../../../core/config/server_move.ts";
@@ -70,6 +70,8 @@ export class Predecessor {
   /** The addresses that the old process is known to use. */
   #addresses: ServerAddresses | undefined;
   #usesOtherServers = false;
+  /** The databases with a new address, and whether their clients there have been disconnected. */
+  readonly #moved = new Map<string, boolean>();
   /** Commands with a pending response, by id. */
   readonly #pending = new Map<number, (isComplete: boolean) => void>();
   #log: Log | undefined;
@@ -235,7 +237,9 @@ export class Predecessor {
 
   #compareAddresses(config: Config): void {
     const addresses = serverAddresses(config);
-    this.#usesOtherServers ||= hasNewAddress(this.#addresses ?? {}, addresses);
+    const moved = movedDatabases(this.#addresses ?? {}, addresses);
+    if (moved === "all") this.#usesOtherServers = true;
+    else for (const name of moved) this.#moved.getOrInsert(name, false);
     this.#addresses = { ...addresses, ...this.#addresses };
   }
 
@@ -246,8 +250,23 @@ export class Predecessor {
   }
 
   #reloadOrDisconnect(): void {
-    if (this.#usesOtherServers) this.disconnectClients();
-    else this.send({ kind: "reload" });
+    if (this.#usesOtherServers) {
+      this.disconnectClients();
+      return;
+    }
+    for (const [name, isDisconnected] of this.#moved)
+      if (!isDisconnected) this.#disconnectDatabase(name);
+    this.send({ kind: "reload" });
+  }
+
+  #disconnectDatabase(database: string): void {
+    if (!this.isRunning) return;
+    this.#moved.set(database, true);
+    const message = `disconnecting any clients of database "${database}" from the old process`;
+    this.#log?.write("LOG", message, { detail: "The database has a new address." });
+    // KILL also pauses the database, so a login that is in progress must be rejected.
+    for (const action of ["disable", "kill"] as const)
+      this.send({ kind: "act", action, database, id: ++this.#lastId });
   }
 
   /** Stops the old process, so that two primaries never take writes. */

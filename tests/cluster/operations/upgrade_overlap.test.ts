@@ -109,14 +109,15 @@ test("the old process uses a node that a reload adds, and a drain of it waits fo
 }, 60_000);
 
 test.each(["the upgrade", "a later reload"])(
-  "clients of the old process are disconnected if %s gives a database a new address",
+  "if %s gives a database a new address, only its clients of the old process are disconnected",
   async (step) => {
     await using scope = new Scope();
     const poolsFile = `${scope.makeDir("pools")}/pools.ini`;
     const setPort = (port: number) =>
-      Bun.write(poolsFile, `[databases]\ntest = host=${primary.host} port=${port}\n`);
+      Bun.write(poolsFile, `[databases]\ntest = host=${primary.host} port=${port}\n* =\n`);
     await setPort(primary.port);
     const { old, pgpool, mustUpgrade } = await fixture(scope, { pools_file: poolsFile }, [primary]);
+    const other = await RawClient.login(pgpool.tcp, { user: "postgres", database: "postgres" });
     if (step === "a later reload") {
       await mustUpgrade();
       await old.rows(insert);
@@ -124,6 +125,8 @@ test.each(["the upgrade", "a later reload"])(
     await setPort(standby.port);
     await (step === "the upgrade" ? mustUpgrade() : pgpool.pcp(["reload_config"]));
     await old.closed();
+    expect(await other.rows("SELECT 1 AS one")).toEqual([{ one: "1" }]);
+    await other.terminate();
   },
   60_000,
 );
