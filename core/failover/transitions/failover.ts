@@ -429,8 +429,15 @@ function* syncStatus(
     if (node === undefined || node.status === "unused" || reported === "unused") return false;
     return reported === "down" ? node.status !== "down" : !isLive(node);
   });
+  // Clients may finish their work on a retired node, but never on a replaced primary.
+  const writer = before.primary ?? before.quarantinedPrimary ?? primary ?? mainNode(before);
+  const planned = [...statuses].filter(([id, reported]) => {
+    const isNews = changed.some(([each]) => each === id) || before.nodes[id]?.wasDownAtStartup;
+    return reported === "down" && retired.includes(id) && id !== writer && isNews;
+  });
   const isQuarantined = before.quarantinedPrimary !== undefined;
   const isKnown =
+    planned.length === 0 &&
     primary === before.primary &&
     (lostPrimary ?? before.lostPrimary) === before.lostPrimary &&
     rejoinable.join() === (before.rejoinable ?? []).join();
@@ -439,12 +446,10 @@ function* syncStatus(
   const mayBeSwitchover = byOperator === true && hasBuiltinSwitchover(before, rules);
   if (mayBeSwitchover && lostPrimary !== undefined && lostPrimary === before.primary)
     yield { kind: "drain", node: lostPrimary, timeoutMs: SWITCHOVER_DRAIN_MS };
-  // Clients may finish their work on a retired node, but never on a replaced primary.
-  const isPlanned = changed.every(([id]) => retired.includes(id) && id !== primaryOrMain(before));
+  if (planned.length > 0) yield { kind: "change", statuses: new Map(planned), byOperator: true };
   yield {
     kind: "change",
-    statuses: new Map(changed),
-    byOperator: isPlanned && primary === before.primary && !isQuarantined,
+    statuses: new Map(changed.filter(([id]) => !planned.some(([each]) => each === id))),
     rejoinable,
     primary: { is: primary },
     lostPrimary,

@@ -458,6 +458,19 @@ describe("the queue of transitions", () => {
     expect(controller.state.nodes[id]).toMatchObject({ status: "down", isRetired });
   });
 
+  test("an instance that starts later learns which nodes an operator detached", async () => {
+    const { failover, controller } = new FailoverQueueFixture();
+    controller.change({ primary: { is: undefined } });
+    const [primary, retired] = [nodeId(1), [nodeId(0)]];
+    const statuses = new Map([0, 2].map((id) => [nodeId(id), "down"] as const));
+    await failover.request({ kind: "adopt", statuses, primary, retired });
+    expect(controller.state.nodes.map((node) => node.isRetired === true)).toEqual([
+      true,
+      false,
+      false,
+    ]);
+  });
+
   test("a queued status without a primary does not clear one that was found meanwhile", async () => {
     const fixture = new FailoverQueueFixture();
     const adopt = (status: "waiting" | "down") => {
