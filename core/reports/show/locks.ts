@@ -64,9 +64,9 @@ const chainRow = (chain: NodeChain, all: readonly NodeChain[]): LockRow => ({
 });
 
 const keyOf = ({ primary, node, pid, lock }: NodeChain): string =>
-  JSON.stringify([primary ?? node, pid, lock.database, describeLock(lock)]);
+  JSON.stringify([primary ?? node, pid, lock.database, lock.relationOid]);
 
-/** A session that blocks the same lock on several nodes has one row. */
+/** A session that blocks the same relation on several nodes has one row. */
 export function lockRowsOf(view: AdminView): readonly LockRow[] {
   const reports = view.cluster.nodes.map(({ id }) => ({ node: id, ...view.node(id).locks }));
   const found = reports.flatMap(({ node, chains = [], error }) =>
