@@ -294,7 +294,7 @@ function watchdogAdvice(config: Config): readonly Advice[] {
   if (isInEtcd && config.wd_etcd_endpoints.length === 1) {
     advice.push({
       impact: "failover",
-      message: "only one etcd endpoint is configured: if it fails, no pgpool holds the virtual IP",
+      message: "only one etcd endpoint is configured: if it fails, no pgpool is the leader",
       fix: "List all etcd members in wd_etcd_endpoints.",
     });
   }
