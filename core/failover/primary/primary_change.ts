@@ -4,7 +4,13 @@
  */
 
 import type { Lineage, ServerIdentity } from "../../base/state.ts";
-import { type BackendNode, type ClusterState, isLive, type NodeId } from "../../base/state.ts";
+import {
+  type BackendNode,
+  type ClusterState,
+  changeOf,
+  isLive,
+  type NodeId,
+} from "../../base/state.ts";
 import type { BackendConfig, Config } from "../../config/schema.ts";
 import { type RoleReport, supersedes } from "./primary.ts";
 
@@ -92,3 +98,14 @@ export function stalePrimaries(
   const mayBeSame = backends[primary]?.flag.alwaysPrimary && former.isSuperseded !== true;
   return mayBeSame ? [] : [former];
 }
+
+/**
+ * Whether a round of checks that began in the state `before` is out of date. A primary that was chosen
+ * meanwhile may have been probed just before its promotion, unless the round has `found` it too.
+ */
+export const isRoundStale = (
+  before: ClusterState,
+  after: ClusterState,
+  found: NodeId | undefined,
+): boolean =>
+  changeOf(before, after).lost.length > 0 || ![before.primary, found].includes(after.primary);

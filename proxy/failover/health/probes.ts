@@ -25,6 +25,7 @@ import {
 } from "../../../core/failover/primary/primary.ts";
 import {
   detectPrimaryChange,
+  isRoundStale,
   type PrimaryChange,
   type PrimaryProbe,
 } from "../../../core/failover/primary/primary_change.ts";
@@ -777,9 +778,9 @@ export class StreamingCheck {
       const { state } = controller;
       const reports = await this.#probeAll(state);
       const { primary: found, invalid } = await this.#judge(state, reports);
-      // A concurrent state change makes these results stale.
-      const hasLostNodes = changeOf(state, controller.state).lost.length > 0;
-      if (!hasLostNodes && controller.state.ongoing === undefined && mayCheck()) {
+      const isStale = isRoundStale(state, controller.state, found);
+      this.#hasUncheckedNode ||= isStale;
+      if (!isStale && controller.state.ongoing === undefined && mayCheck()) {
         const current = controller.state.primary;
         const lineages = this.#lineages;
         const change =

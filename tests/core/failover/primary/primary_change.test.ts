@@ -5,6 +5,7 @@ import type { RoleReport } from "../../../../core/failover/primary/primary.ts";
 import {
   detachedNodeAction,
   detectPrimaryChange,
+  isRoundStale,
   isSecondPrimary,
   stalePrimaries,
 } from "../../../../core/failover/primary/primary_change.ts";
@@ -105,3 +106,19 @@ test("a detached node is a second primary unless its address leads to the primar
     [],
   );
 });
+
+test.each([
+  [0, 0, undefined, false],
+  [0, 0, 1, false],
+  [undefined, 1, 1, false],
+  [undefined, 1, undefined, true],
+  [0, 1, 0, true],
+  [0, undefined, 0, true],
+])(
+  "if the primary goes from %p to %p, a round that finds %p is stale: %p",
+  (from, to, found, is) => {
+    const idOf = (id: number | undefined) => (id === undefined ? undefined : nodeId(id));
+    const stateOf = (id: number | undefined) => ({ ...clusterOf([{}, {}]), primary: idOf(id) });
+    expect(isRoundStale(stateOf(from), stateOf(to), idOf(found))).toBe(is);
+  },
+);
