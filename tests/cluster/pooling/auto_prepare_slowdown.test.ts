@@ -28,7 +28,8 @@ test("prepare_reason becomes slower, and no execution uses the generic plan", as
     const statistics = async () =>
       (await client.rows("SHOW pool_statements")).find(({ query }) => query?.includes("words"));
 
-    await runUntil("w1", "prepared_calls", /\d\d/);
+    // Enough fast executions that a busy machine does not raise the baseline.
+    await runUntil("w1", "prepared_calls", /\d{3}/);
     const long = "w".repeat(20_000);
     const before = await runUntil(long, "prepare_reason", /slower/);
     const after = await runUntil(long, "prepare_reason", /slower/);
