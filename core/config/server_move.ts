@@ -1,6 +1,7 @@
 /** Decides what new server addresses in a reloaded configuration mean. */
 
 import { type ClusterState, type NodeId, primaryOrMain } from "../base/state.ts";
+import type { DatabaseEntry } from "./pools/pools_file.ts";
 import { type BackendConfig, type Config, isUsed } from "./schema.ts";
 
 type NodeAddress = Pick<BackendConfig, "id" | "hostname" | "port">;
@@ -36,9 +37,10 @@ export type ServerAddresses = Readonly<Record<string, string>>;
 
 export function serverAddresses({ backends, cluster_source, pools }: Config): ServerAddresses {
   const nodes = cluster_source === "static" ? backends.filter(isUsed) : [];
+  const databases = pools?.databases ?? new Map<string, DatabaseEntry>([["*", {}]]);
   return Object.fromEntries([
     ...nodes.map(({ id, hostname, port }) => [`node ${id}`, `${hostname}:${port}`]),
-    ...[...(pools?.databases ?? [])].map(([name, { host = "", port = 5432, dbname = name }]) => [
+    ...[...databases].map(([name, { host = "", port = 5432, dbname = name }]) => [
       `database ${name}`,
       `${host}:${port}/${dbname}`,
     ]),

@@ -1,5 +1,6 @@
 import { expect, test } from "bun:test";
-import { movedDatabases } from "../../../core/config/server_move.ts";
+import { movedDatabases, serverAddresses } from "../../../core/config/server_move.ts";
+import { configOf } from "../../proxy/routing/rules.ts";
 
 const wildcard = { "database *": "blue:5432/*", "node 0": "blue:5432" };
 
@@ -20,4 +21,10 @@ test("without the entry *, only a changed entry has a new address", () => {
   const before = { "database app": "blue:5432/app" };
   expect(movedDatabases(before, { "database other": "green:5432/other" })).toEqual([]);
   expect(movedDatabases(before, { "database app": "green:5432/app" })).toEqual(["app"]);
+});
+
+test("without a pools file, every database is on the cluster", () => {
+  const before = serverAddresses(configOf({}).config);
+  const after = { "database *": ":5432/*", "database app": "green:5432/app" };
+  expect(movedDatabases(before, after)).toEqual(["app"]);
 });
