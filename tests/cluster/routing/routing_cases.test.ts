@@ -94,7 +94,11 @@ function defineTests(install: PostgresInstall, variants: readonly Variant[]): vo
           }
           if (isReplicated(group.mode) || !followsBlock(row))
             expect(outcome.reached).toEqual(expectedTexts(onOneNode(read, group.mode), group));
-          else expect(outcome.reached.filter((texts) => texts.length > 0).length).toBeLessThan(2);
+          else {
+            const nodes = outcome.reached.filter((texts) => texts.length > 0);
+            // If the block has moved, its first server has logged pgpool's own ROLLBACK.
+            expect(nodes.length).toBeLessThanOrEqual(row.sql === "ROLLBACK" ? 2 : 1);
+          }
           expectResponse(read, outcome);
           passed.set(variant, (passed.get(variant) ?? 0) + 1);
         });
