@@ -216,7 +216,8 @@ describe("another client's statement_timeout of 1 ms terminates no session or co
 
   test("when the server takes longer than that to read the settings", async () => {
     await using clients = await twoClients(servers.pgpool.tcp, {});
-    await clients.client.rows("SELECT set_config('app.long', repeat('x', 2000000), false) = ''");
+    // Not a custom setting, which can cost the connection until the earlier tests' DDL is scanned.
+    await clients.client.rows("SELECT set_config('search_path', repeat('x', 2000000), false) = ''");
     const pid = await pidOf(clients.client);
     await clients.other.rows("SET statement_timeout = 1");
     expect(await pidOf(clients.client)).toEqual(pid);
