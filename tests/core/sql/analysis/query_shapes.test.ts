@@ -270,7 +270,8 @@ describe("compared with PostgreSQL's parser", () => {
     const property = fc.property(statement, fc.nat(), (sql, mask) => {
       const scanner = new LiteralScanner();
       const query = queryOf(sql);
-      fc.pre(scanner.scan(query) === undefined);
+      // A comment can expose a $1 in a string, and a Query has no value for it.
+      fc.pre(scanner.scan(query) === undefined && scanner.parameters === 0);
       // A hash collision could select any subset.
       const replaced = [...Array(scanner.count).keys()].filter((index) => (mask >> index) & 1);
       const form = new Parameterizer().convert(requestOfQuery(query), scanner, replaced);
