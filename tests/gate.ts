@@ -80,7 +80,7 @@ const sharedModules = ["--no-isolate", ...longestFirst];
 const unitOptions: RunOptions = {
   timeoutSeconds: 60,
   parallelFiles: 2,
-  args: ["--preload=./tests/seed.ts", ...sharedModules],
+  args: sharedModules,
   env: fewerThreads,
 };
 /** More files than cores, because these tests often wait for servers. */
@@ -387,6 +387,7 @@ async function bunTest(files: readonly string[], options: RunOptions): Promise<S
           `--parallel=${options.parallelFiles}`,
           `--timeout=${options.timeoutSeconds * 1000}`,
           "--only-failures",
+          "--preload=./tests/seed.ts",
         ],
         ...(options.args ?? []),
         ...["--reporter=junit", `--reporter-outfile=${report}`],

@@ -1,4 +1,4 @@
-/** The gate loads this before the unit tests, so that a property without a seed of its own gets the same cases each time. */
+/** The gate loads this before all tests, so that a property without a seed of its own gets the same cases each time. */
 import * as fc from "fast-check";
 
 const { FC_SEED } = process.env;
