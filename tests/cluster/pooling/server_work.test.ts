@@ -69,23 +69,25 @@ async function request(client: RawClient) {
 }
 
 test("the primary runs only the login check and the write of a repeated request", async () => {
-  // The first requests fill the caches, and a periodic refresh can add statements to any request.
-  await eventually(async () => (await statementsOn(primary, () => session(request))).length === 2);
-  await eventually(async () => (await statementsOn(standby, () => session(request))).length === 1);
+  // The first requests fill the caches, and show that no client calls currval().
+  for (let i = 0; i < 120; i++) await session(request);
+  // A periodic refresh can add statements to any request.
+  const untilCount = (server: Postgres, count: number) =>
+    eventually(
+      () => statementsOn(server, () => session(request)),
+      (statements) => statements.length === count,
+    );
+  await untilCount(primary, 2);
+  await untilCount(standby, 1);
 });
 
 test.each(["query", "extended"] as const)(
   "a standby gets a setting with the next read: %s",
   async (protocol) => {
-    // The inspection after the previous test's read may still be running.
-    await eventually(
-      () => pgpool.show("pool_server_pools"),
-      (pools) => pools.every(({ in_use }) => in_use === "0"),
-    );
     await session(async (client) => {
-      expect(await statementsOn(standby, () => client[protocol]("SET work_mem = '7MB'"))).toEqual(
-        [],
-      );
+      const sent = await statementsOn(standby, () => client[protocol]("SET work_mem = '7MB'"));
+      // A catalog poll or an inspection may run meanwhile.
+      expect(sent.filter((sql) => sql.includes("7MB"))).toEqual([]);
       const { rows } = await client.query("SELECT inet_server_port(), current_setting('work_mem')");
       expect(rows).toEqual([[`${standby.port}`, "7MB"]]);
     });
