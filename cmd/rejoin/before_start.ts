@@ -68,8 +68,6 @@ export async function checkBeforeStart(
   let earliestStart = 0;
   let fenceEnd: number | undefined;
   for (;;) {
-    // Taken first, because an unreachable host delays the results of the others.
-    const probedAt = Date.now();
     const peers = await probeHosts(programs, url, addresses);
     const stopped = data && {
       ...data,
@@ -77,7 +75,7 @@ export async function checkBeforeStart(
       lastPageEnd,
       hasStandbySignal: isStandby,
       wasStandby: data.isStandby,
-      downtimeMs: probedAt - statSync(join(directory, CONTROL_FILE)).mtimeMs,
+      stoppedAt: statSync(join(directory, CONTROL_FILE)).mtimeMs,
       followers: await followersOf(peers, port),
     };
     const decision = decideStart(stopped, peers);

@@ -137,6 +137,8 @@ async function probeServer(
   if (!hex) {
     const [[received = "", isPromoting, uptime, upstream = "", lsn, idleReplayLsn] = []] =
       await programs.query(conninfo, standbySql);
+    // The clocks may differ. Reading ours after the reply can only make the start seem later.
+    const startedAt = Date.now() - Number(uptime) * 1000;
     return {
       role: "standby",
       name,
@@ -147,7 +149,7 @@ async function probeServer(
       waiting: await queryWaitingServers(programs, conninfo),
       isPromoting: isPromoting === "t",
       isFenced: fencedPrimaryOf(parseConninfo(upstream)) !== undefined,
-      uptimeMs: Number(uptime) * 1000,
+      startedAt,
       upstreams: upstreamsOf(parseConninfo(upstream)),
     };
   }

@@ -29,7 +29,8 @@ type StandbyPeer = {
   readonly isPromoting: boolean;
   /** pgpool has disconnected it from its primary, and is about to promote a standby. */
   readonly isFenced?: boolean;
-  readonly uptimeMs: number;
+  /** The latest time at which it can have started, by this host's clock. */
+  readonly startedAt: number;
   /** The servers in its primary_conninfo. */
   readonly upstreams: readonly { readonly host: string; readonly port: number }[];
 };
@@ -58,8 +59,8 @@ export type StoppedServer = {
   /** It would start as a primary without standby.signal, whatever it was before. */
   readonly hasStandbySignal: boolean;
   readonly wasStandby: boolean;
-  /** An upper bound of the time since it stopped. */
-  readonly downtimeMs: number;
+  /** The earliest time at which it can have stopped. */
+  readonly stoppedAt: number;
   /** The names of the peers whose primary_conninfo points to it. */
   readonly followers: readonly string[];
 };
@@ -125,7 +126,7 @@ function decidePrimaryStart<T extends Source>(
   server: StoppedServer,
   peers: readonly Peer<T>[],
 ): StartDecision<T> {
-  const { systemIdentifier, history, lsn, wasStandby, downtimeMs, followers } = server;
+  const { systemIdentifier, history, lsn, wasStandby, stoppedAt, followers } = server;
   const responding = peers.filter((peer) => peer.role === "standby");
   const positions = responding.map((peer) => withoutPartialRecord(peer, server));
   const reason = missingCommits({ systemIdentifier, ...history, lsn }, { standbys: positions });
@@ -150,8 +151,8 @@ function decidePrimaryStart<T extends Source>(
   if (peers.every(isKnown)) return { action: "start" };
   // A failover repoints the running standbys. One that was stopped may have missed it.
   const witnesses = standbys.filter(
-    ({ name, timeline, uptimeMs }) =>
-      timeline === history.timeline && uptimeMs > downtimeMs && followers.includes(name),
+    ({ name, timeline, startedAt }) =>
+      timeline === history.timeline && startedAt < stoppedAt && followers.includes(name),
   );
   if (2 * (witnesses.length + 1) > peers.length + 1) return { action: "start" };
   return { action: "wait", reason: "too few standbys confirm that no other server was promoted" };

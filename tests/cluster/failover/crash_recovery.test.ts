@@ -3,7 +3,7 @@
 import { expect } from "bun:test";
 import { withTestCluster } from "../harness/failover_fixture.ts";
 import { eventually, Postgres, Scope, superuser, testNeeding } from "../harness/harness.ts";
-import { hba, rejoin } from "../harness/rejoin.ts";
+import { failure, hba, rejoin } from "../harness/rejoin.ts";
 
 const systemTest = await testNeeding("postgres (system)", "dist/pgpool");
 
@@ -85,4 +85,22 @@ systemTest("a primary follows a promotion that waited for the same standby", asy
   expect(await guard).toMatchObject({ code: 0 });
   await old.start();
   expect(await old.isInRecovery()).toBe(true);
+});
+
+systemTest("a slow standby is a witness only if it has run since the primary stopped", async () => {
+  await using scope = new Scope();
+  const old = await Postgres.create(scope, { hba });
+  const [slow, missing] = [await old.createStandby(), await old.createStandby()];
+  const guard = () => rejoin(old.dataDir, [old, slow, missing], "--before-start", "--timeout=1");
+  slow.configure({ post_auth_delay: 1 });
+  await slow.reload();
+  await missing.stop();
+  await old.stop();
+  expect(await guard()).toMatchObject({ code: 0 });
+
+  await old.start();
+  await old.stop();
+  await slow.stop();
+  await slow.start();
+  expect(await guard()).toMatchObject(failure("too few standbys"));
 });

@@ -19,10 +19,10 @@ const standby = (timeline: number, systemIdentifier = "7") => ({
   timeline,
   lsn: 500n,
   isPromoting: false,
-  uptimeMs: 60_000,
+  startedAt: 0,
   upstreams: [],
 });
-const restarted = { ...standby(2), uptimeMs: 1000 };
+const restarted = { ...standby(2), startedAt: 59_000 };
 const down = { role: "unknown" as const, reason: "connection refused" };
 
 const wasPrimary = {
@@ -31,7 +31,7 @@ const wasPrimary = {
   lsn: 500n,
   hasStandbySignal: false,
   wasStandby: false,
-  downtimeMs: 5000,
+  stoppedAt: 55_000,
   followers: ["s:5432"],
 };
 const wasStandby = { ...wasPrimary, hasStandbySignal: true, wasStandby: true };
