@@ -40,13 +40,21 @@ const pidOf = (client: RawClient) => client.rows(`SELECT ${serverPid}`);
 test("a client can visit more databases than the server has connections", () =>
   withPgpool(async (login) => {
     const staying = await login("app", "test");
-    const pid = await pidOf(staying);
     for (const name of [...databases, ...databases]) {
       const client = await login("app", name);
       expect(await client.rows("SELECT current_database() AS name")).toEqual([{ name }]);
       await client.terminate();
     }
-    expect(await pidOf(staying)).toEqual(pid);
+    expect(await staying.rows("SELECT current_database() AS name")).toEqual([{ name: "test" }]);
+    await staying.terminate();
+  }));
+
+test("pools without clients yield before the last connection of a connected client", () =>
+  withPgpool(async (login) => {
+    const staying = await login("app", "test");
+    // With one database and no statements, catalog scans cannot occupy all other connections.
+    for (const user of users) await (await login(user, "test")).terminate();
+    expect(await server.sql("SELECT FROM pg_stat_activity WHERE usename = 'app'")).toHaveLength(1);
     await staying.terminate();
   }));
 
