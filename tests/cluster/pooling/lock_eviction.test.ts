@@ -218,12 +218,15 @@ test("writes take effect once while locks come and go", async () => {
     for (; isRunning; count++)
       await run(client, n % 2 ? "query" : "extended", n < 3 ? [sql] : ["BEGIN", sql, "COMMIT"]);
   });
-  // The locks last about as long as an eviction takes, so that some end during one.
+  // The lock duration converges on the time that an eviction takes, so that some locks end during one.
   const before = evictionCount();
-  for (let n = 0; evictionCount() - before < 20 && n < 100; n++)
+  for (let n = 0, seconds = 0.15; evictionCount() - before < 20 && n < 100; n++) {
+    const last = evictionCount();
     await holder.rows(
-      `BEGIN; LOCK users; SELECT pg_sleep(${0.08 + (n % 10) / 50}); COMMIT; SELECT pg_sleep(0.05)`,
+      `BEGIN; LOCK users; SELECT pg_sleep(${seconds}); COMMIT; SELECT pg_sleep(0.05)`,
     );
+    seconds += evictionCount() > last ? -0.03 : 0.03;
+  }
   isRunning = false;
   await holder.rows("SELECT pg_advisory_unlock(1)");
   await Promise.all([...waiting, ...writing]);
@@ -284,8 +287,12 @@ test("a cancel request that races with an eviction is not lost", async () => {
   await using own = new Scope();
   const { client, unlock } = await stall(own, []);
   for (let n = 0; n < 20; n++) {
+    const before = evictionCount();
     const inserted = client.query(`INSERT INTO orders AS t${n} VALUES (${n})`);
-    await eventually(async () => (await waitingOnServer()) > SIZE || n % 2 === 0);
+    // The lock wait is so brief that polling can miss it.
+    const hasReachedServer = async () =>
+      (await waitingOnServer()) > SIZE || evictionCount() > before;
+    await eventually(async () => (await hasReachedServer()) || n % 2 === 0);
     await primary.sql(`SELECT pg_sleep(${0.04 + n / 200})`);
     await client.cancel();
     expect((await inserted).errors.map(({ C }) => C)).toEqual(["57014"]);
