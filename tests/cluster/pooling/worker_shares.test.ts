@@ -90,17 +90,20 @@ test("steady load reopens no connections, and every worker is served", async () 
   await commitAll(first.slice(0, LIMIT));
   const ROUNDS = 60;
   const pids = new Set<unknown>();
-  let isSteady = false;
-  let isDone = false;
+  const clients = [first, ...others].flat();
+  // The first worker's clients alone can finish their warm-up before any connection has moved.
+  const warmingUp = new Set(clients);
+  let steadyCount = 0;
   const work = async (client: RawClient) => {
-    for (let i = 0; !isDone; i++) {
+    for (let i = 0; steadyCount < clients.length * ROUNDS; i++) {
       const [row] = await client.rows(`SELECT pg_sleep(0.01), ${serverPid} AS pid`);
-      if (isSteady) pids.add(row?.["pid"]);
-      isSteady ||= i === ROUNDS / 2;
-      isDone ||= i === 2 * ROUNDS;
+      if (i === ROUNDS / 2) warmingUp.delete(client);
+      if (warmingUp.size > 0) continue;
+      pids.add(row?.["pid"]);
+      steadyCount++;
     }
   };
-  await Promise.all([first, ...others].flat().map(work));
+  await Promise.all(clients.map(work));
   expect(pids.size).toBe(LIMIT);
 });
 
