@@ -216,10 +216,23 @@ test("workers share pool_size, and refuse a reload that they could not enforce",
   });
   await workers.untilServing();
   const all = await Promise.all([1, 2, 3, 4, 5, 6].map(() => connect("test", {}, workers)));
-  const pids = await Promise.all(
-    all.map((each) => valueFrom(each, `pg_sleep(0.05), ${serverPid}`)),
+  // Process IDs would not show the limit: a loan between workers replaces a connection.
+  const mayCommit = Promise.withResolvers<void>();
+  let [openCount, peakCount] = [0, 0];
+  const blocks = all.map(async (each) => {
+    await each.rows("BEGIN; SELECT 1");
+    peakCount = Math.max(peakCount, ++openCount);
+    await mayCommit.promise;
+    openCount--;
+    await each.rows("COMMIT");
+  });
+  await eventually(
+    () => workers.show("pool_server_pools"),
+    (rows) => openCount >= 2 && rows.some(({ waiting }) => waiting === "4"),
   );
-  expect(new Set(pids).size).toBeLessThanOrEqual(2);
+  mayCommit.resolve();
+  await Promise.all(blocks);
+  expect(peakCount).toBe(2);
   workers.reload({ max_db_connections: 1 });
   await workers.logged(/max_db_connections = 1 requires a restart, as 2 workers/);
   await disconnect(...clients);
