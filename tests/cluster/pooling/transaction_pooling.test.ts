@@ -317,7 +317,7 @@ test("a client is unpinned after a Close of its WITH HOLD cursor", async () => {
 
 test("a lone Sync gets a response while the pool is full", async () => {
   await using own = new Scope();
-  const pgpool = await startPgpool(own, { default_pool_size: 1, query_wait_timeout: 1 });
+  const pgpool = await startPgpool(own, { default_pool_size: 1, query_wait_timeout: 5 });
   const [holder, client] = await twoClientsOf(pgpool);
   await holder.rows("BEGIN");
   client.send(sync);
