@@ -33,7 +33,8 @@ const boot = (server: Postgres, all: readonly Postgres[]) =>
 
 /** Stopped WAL senders stand for the time between a commit's local flush and its arrival. */
 async function crashDuringCommit(primary: Postgres): Promise<void> {
-  const senders = await primary.sql("SELECT pid FROM pg_stat_replication");
+  // The WAL sender of pgpool's login test may exit before it is signaled.
+  const senders = await primary.sql("SELECT pid FROM pg_stat_replication WHERE sync_priority > 0");
   const pids = senders.map(({ pid }) => Number(pid));
   for (const pid of pids) process.kill(pid, "SIGSTOP");
   const commit = primary.sql("CREATE TABLE lost ()").then(
