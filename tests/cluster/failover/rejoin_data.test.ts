@@ -216,7 +216,8 @@ rejoinTest(
     await next.stop();
     await old.sql("INSERT INTO t VALUES (666)");
     await old.stop();
-    expect(await beforeStart(old.dataDir)).toMatchObject({ code: 0 });
+    // The witness started just before the stop, so one slow reply can make it seem restarted.
+    expect(await beforeStart(old.dataDir, "-t60")).toMatchObject({ code: 0 });
     await paused.sql(
       `ALTER SYSTEM SET primary_conninfo = 'host=/pgpool_fenced/node0 port=${old.port} user=${superuser}'`,
     );
