@@ -221,11 +221,16 @@ describe.each([
     const [busy, idle, caller] = [await connect(), await connect(), await connect()];
     const terminate = ({ pid }: { pid: number }) =>
       caller.query(`select pg_terminate_backend(${pid})`);
-    await start(busy, "INSERT INTO payments SELECT 1 FROM pg_sleep(0.9)");
+    const locker = await RawClient.login(primary, { user: "app", database: "test" });
+    clients.push(locker);
+    await locker.rows("BEGIN; LOCK payments IN SHARE MODE");
+    await start(busy, "INSERT INTO payments VALUES (1)");
     for (const target of [busy, idle]) {
       expect((await terminate(target)).rows).toEqual([["t"]]);
       expect(codes(gatherResult(await target.closed()))).toEqual(["57P01"]);
     }
+    // Unless it is already canceled, the write commits now: an abandoned statement may run for 1 s.
+    await locker.terminate();
     await untilRunning(primary, 0);
     expect(await primary.value("SELECT count(*) FROM payments")).toBe("0");
     const unknown = await terminate(idle);
