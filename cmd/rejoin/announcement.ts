@@ -9,6 +9,8 @@ import type { Programs } from "./programs.ts";
 
 const PREFIX = "SELECT pg_catalog.pg_sleep(1) -- pgpool rejoin is waiting: ";
 const RETRY_DELAY_MS = 500;
+/** Half the duration of the query. */
+const OFFSET_MS = 500;
 
 /** Other users' sessions do not count, since any user can run such a query. */
 const waitingSql = `SELECT pg_catalog.substr(query, ${PREFIX.length + 1}) FROM pg_catalog.pg_stat_activity
@@ -29,7 +31,7 @@ export class Announcement {
   readonly #programs: Programs;
   readonly #sql: string;
   /** By the name of the standby. */
-  readonly #loops = new Map<string, Promise<void>>();
+  readonly #loops = new Map<string, Promise<unknown>>();
   #isStopped = false;
 
   constructor(programs: Programs, { systemIdentifier, timeline, name }: WaitingServer) {
@@ -38,7 +40,10 @@ export class Announcement {
   }
 
   startOn(name: string, standby: Conninfo): void {
-    if (!this.#loops.has(name)) this.#loops.set(name, this.#repeat(standby));
+    if (this.#loops.has(name)) return;
+    // The second loop covers the gaps in which the first restarts psql.
+    const loops = [this.#repeat(standby), delay(OFFSET_MS).then(() => this.#repeat(standby))];
+    this.#loops.set(name, Promise.all(loops));
   }
 
   /** Resolves when no standby shows the announcement. */

@@ -56,7 +56,6 @@ systemTest("a site boots after a failover although the old primary has not rejoi
   await standby.start();
   const boot = async (server: Postgres) => {
     const hosts = [old, promoted, standby];
-    // Each probe that falls between two announcements of the old primary adds up to 6 s.
     const guard = await rejoin(server.dataDir, hosts, "--before-start", "--timeout=120");
     expect(guard).toMatchObject({ code: 0 });
     await server.start();
