@@ -177,8 +177,10 @@ describe("the log", () => {
     client.send(frame("d", Buffer.from("a\n")), frame("d", Buffer.from("b\n")), frame("c"));
     await client.until("Z");
     await client.query("SELEC 1");
-    await client.query("BEGIN");
-    await client.query("COMMIT");
+    // If the client paused after BEGIN, pgpool would open the block on a server.
+    client.send(frame("Q", cString("BEGIN")), frame("Q", cString("COMMIT")));
+    await client.until("Z");
+    await client.until("Z");
     await client.terminate();
     const lines = await linesOf("teller", /DB node id: 1 .*DISCARD ALL/);
     const from = lines.findIndex((line) => line.includes("Parse message"));
