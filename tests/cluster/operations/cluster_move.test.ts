@@ -138,7 +138,9 @@ for (const pool_mode of ["transaction", "session"]) {
   test(`a standby is replaced and removed, and the primary's connections stay: ${pool_mode}`, async () => {
     await using own = new Scope();
     const { pgpool, connect, operator } = await start(own, [blue, blue1], { pool_mode });
-    const [writer, reader] = [await connect(), await connect()];
+    const writer = await connect();
+    const reader = await pgpool.loginAllNodes({ user: superuser, database: "test" });
+    own.defer(() => reader.destroy());
     await writer.rows(WRITE);
     await untilReadsOn(blue1, reader);
     await writer.rows(`BEGIN; ${WRITE}`);
