@@ -109,8 +109,10 @@ describe.each([
         execute(),
       ];
       const rows = [];
+      const pipeline = () => exchange(each, ...statements.flatMap(([name]) => run(name)));
+      // A pipeline stays on the primary while a catalog poll has the standby's only connection.
       if (i >= 4)
-        rows.push(...(await exchange(each, ...statements.flatMap(([name]) => run(name)))));
+        rows.push(...(await eventually(pipeline, ([, row]) => row?.[0] !== `${primary.port}`)));
       else
         for (const [name, sql] of statements) {
           if (i < 2) await exchange(each, parse(name, sql));
