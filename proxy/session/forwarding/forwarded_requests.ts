@@ -59,6 +59,11 @@ export class ForwardedRequests implements RequestHandler {
     return pendingBeforeControl(this.#parts.responses) ?? last;
   }
 
+  get isLastStatementInBlock(): boolean {
+    if (this.inTransaction || this.fastPath?.hasPendingBegin === true) return true;
+    return this.router.transaction.pendingBoundary !== "none";
+  }
+
   get defersPrimary(): boolean {
     const { id, lost } = this.#parts.primaryLink;
     return (

@@ -131,6 +131,8 @@ interface ClientEvents {
    * Correct without `catchUp`.
    */
   readonly lastStatement?: StatementAnalysis | undefined;
+  /** Also true if its BEGIN has no response yet. Correct without `catchUp`. */
+  readonly isLastStatementInBlock?: boolean;
   /** Whether the only pending request could be canceled and sent again unnoticed. */
   readonly isEvictable?: boolean;
   /**

@@ -78,20 +78,27 @@ async function run(client: RawClient, request: readonly (readonly Buffer[])[]): 
 }
 
 /** Returns once all victims wait. The result lifts the lock, and checks that each has run once. */
-async function block(pgpool: Pgpool, lock: string, request: readonly (readonly Buffer[])[]) {
+async function block(
+  own: Scope,
+  pgpool: Pgpool,
+  lock: string,
+  request: readonly (readonly Buffer[])[],
+) {
   const victims = await Promise.all(
     Array.from({ length: VICTIMS }, () => RawClient.login(pgpool.tcp, user, 30_000)),
   );
   // Repetition enables the fast path.
   for (const victim of victims.slice(0, 5)) for (let n = 0; n < 5; n++) await run(victim, request);
   const holder = await RawClient.login(server, user);
+  own.defer(() => holder.destroy());
   await holder.rows(`UPDATE orders SET n = 0`);
   await holder.rows(`BEGIN; ${lock}`);
-  const running = victims.map((victim) => run(victim, request));
+  const running = Promise.all(victims.map((victim) => run(victim, request)));
+  running.catch(() => {}); // after a failure, their errors would hide its cause
   await eventually(async () => (await waitingOnServer()) === SIZE);
   return async () => {
     await holder.rows("COMMIT");
-    await Promise.all(running);
+    await running;
     expect(await server.value("SELECT n FROM orders")).toBe(String(VICTIMS));
     for (const client of [holder, ...victims]) await client.terminate();
   };
@@ -114,7 +121,7 @@ test.each([
   await using own = new Scope();
   const pgpool = await start(own);
   const other = await RawClient.login(pgpool.tcp, user, 5000);
-  const lift = await block(pgpool, lock, requests[kind]);
+  const lift = await block(own, pgpool, lock, requests[kind]);
   for (let n = 0; n < 10; n++) await other.rows(`INSERT INTO users VALUES (${n})`);
   await eventually(async () => (await waitingOnServer()) === SIZE);
   await lift();
@@ -122,6 +129,25 @@ test.each([
     const [{ in_use, idle } = {}] = await other.rows("SHOW pool_server_pools");
     return Number(in_use) + Number(idle) <= SIZE;
   });
+  await other.terminate();
+});
+
+test("blocks with a pipelined BEGIN stay stalled when they leave the fast path", async () => {
+  await using own = new Scope();
+  const pgpool = await start(own);
+  const other = await RawClient.login(pgpool.tcp, user, 5000);
+  const logStart = server.log().length;
+  const lift = await block(own, pgpool, "LOCK orders", requests["a block with a pipelined BEGIN"]);
+  await other.rows("TABLE users");
+  // Its statement column makes all sessions catch up with their fast path.
+  await other.rows("SHOW pool_pools");
+  await other.rows("TABLE users");
+  for (let n = 0; n < 10; n++) {
+    await other.rows("SELECT pg_sleep(0.1)");
+    expect(await waitingOnServer()).toBe(SIZE);
+  }
+  expect(server.log().slice(logStart)).not.toContain("canceling statement");
+  await lift();
   await other.terminate();
 });
 

@@ -191,8 +191,7 @@ export class Lease implements Conn, Borrower, ConnHandler, ClientLease, SetupObs
     const isBoundary = isBegin(statement) || transactionEndOf(statement) !== "none";
     if (isBoundary && isOnlyControl(analysis)) return undefined;
     // In a block it may stand for later statements that stall, while it is quick by itself.
-    const isInBlock =
-      session.inTransaction || session.router.transaction.pendingBoundary !== "none";
+    const isInBlock = session.requests.isLastStatementInBlock === true;
     return this.#owner.queryIdOf(analysis) + (isInBlock ? " in a block" : "");
   }
 

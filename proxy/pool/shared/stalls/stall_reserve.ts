@@ -39,6 +39,8 @@ export class StallReserve {
   readonly #candidates = new Set<Borrower>();
   /** Of evicted borrowers. The tracker has those of their query IDs. */
   readonly #backoffs = new WeakMap<Borrower, Backoff & { readonly position: number }>();
+  /** The position at which each borrower was last asked to defer its BEGIN. */
+  readonly #deferredAt = new WeakMap<Borrower, number | undefined>();
 
   constructor(deps: ReserveDeps) {
     this.#deps = deps;
@@ -135,7 +137,8 @@ export class StallReserve {
   #deferBegin(borrower: Borrower): void {
     const { waiters } = this.#deps;
     if (!borrower.awaitsBegin || !waiters.queue.has(borrower)) return;
-    if (waiters.hasKeptPlace(borrower)) return; // the session could not defer it
+    if (this.#deferredAt.get(borrower) === borrower.position) return; // the session could not defer it
+    this.#deferredAt.set(borrower, borrower.position);
     waiters.keepPlace(borrower);
     borrower.retryBegin?.();
   }
@@ -181,6 +184,8 @@ export class StallReserve {
   }
 
   #rescan(): void {
+    // A waiter that leaves the fast path returns to its pipelined BEGIN.
+    if (this.isActive) for (const each of this.#deps.waiters.queue.all()) this.#deferBegin(each);
     const waiting = this.isActive ? this.#deps.waiters.queue.all() : [];
     for (const each of this.#candidates) if (!this.isEligible(each)) this.#candidates.delete(each);
     // Evicted statements are the oldest, and their retries must not starve those that were never tried.
@@ -204,7 +209,6 @@ export class StallReserve {
     if (limits.stallReserve > 0 && (wasActive || isAwaited))
       this.#tracker.sample(connections.holders, limits, now);
     else this.#tracker.reset();
-    if (this.isActive && !wasActive) for (const each of waiters.queue.all()) this.#deferBegin(each);
     if (wasActive && !this.isActive) this.#deps.onShrunk();
     if (wasActive || this.isActive) this.#rescan();
     if (this.isActive && waiters.count > 0) this.evictor.check();

@@ -107,6 +107,11 @@ export class FastPath {
       : undefined;
   }
 
+  /** Whether that request follows a BEGIN that has no response yet. */
+  get hasPendingBegin(): boolean {
+    return this.#pendingBegin !== undefined;
+  }
+
   /** Whether the last request has completed and nothing else has happened. */
   get isIdle(): boolean {
     return this.#state === "idle";
@@ -487,7 +492,10 @@ export class FastPath {
     if (pendingBegin?.responses.isDeferred === false)
       this.#replayPendingBegin(pendingBegin, last, state);
     else this.#replayRequest(last, state);
-    if (state === "waiting" || state === "sent") this.#host.onPending(last.cached.analysis);
+    // The general path would be waiting at the BEGIN.
+    const isAtBegin = state === "waiting" && pendingBegin?.responses.isDeferred === false;
+    const pending = isAtBegin ? pendingBegin.responses.pipelined.cached : last.cached;
+    if (state === "waiting" || state === "sent") this.#host.onPending(pending.analysis);
     if (
       pendingBegin?.responses.isDeferred &&
       !this.#client.send(pendingBegin.responses.pipelined.response)
