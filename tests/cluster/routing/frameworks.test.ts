@@ -65,6 +65,17 @@ async function transaction(client: RawClient, ...statements: string[]) {
   return row;
 }
 
+/** Local settings use the primary while pgpool's own queries have the standby's only connection. */
+async function repeatIfOnPrimary(block: () => Promise<unknown>): Promise<unknown> {
+  // Other results and errors are final.
+  const [outcome] = await eventually(
+    () => Promise.allSettled([block()]),
+    ([each]) => each.status === "rejected" || ![each.value].flat(2).includes(`${primary.port}`),
+  );
+  if (outcome.status === "rejected") throw outcome.reason;
+  return outcome.value;
+}
+
 describe.each([
   ["transaction", "global"],
   ["transaction", "eventual"],
@@ -88,9 +99,10 @@ describe.each([
     const readWrite = "BEGIN ISOLATION LEVEL READ COMMITTED";
     for (const first of [readWrite, begin, "BEGIN READ ONLY", readWrite]) {
       const expected = rowOn(first === readWrite ? primary : standby, role, "7");
+      const block = () => transaction(client, first, ...sets, read);
       // Repeats can take the fast path.
       for (let i = 0; i < 5; i++)
-        expect(await transaction(client, first, ...sets, read)).toEqual(expected);
+        expect(await (first === readWrite ? block() : repeatIfOnPrimary(block))).toEqual(expected);
       for (const each of [other, client])
         expect((await each.query(read)).rows).toEqual([rowOn(standby, "postgres", null)]);
     }
@@ -108,17 +120,18 @@ describe.each([
         describePortal(),
         execute(),
       ];
-      const rows = [];
-      const pipeline = () => exchange(each, ...statements.flatMap(([name]) => run(name)));
-      // A pipeline stays on the primary while a catalog poll has the standby's only connection.
-      if (i >= 4)
-        rows.push(...(await eventually(pipeline, ([, row]) => row?.[0] !== `${primary.port}`)));
-      else
+      let isPrepared = i >= 2;
+      const oneAtATime = async () => {
+        const rows = [];
         for (const [name, sql] of statements) {
-          if (i < 2) await exchange(each, parse(name, sql));
+          if (!isPrepared) await exchange(each, parse(name, sql));
           rows.push(...(await exchange(each, ...run(name))));
         }
-
+        isPrepared = true;
+        return rows;
+      };
+      const pipelined = () => exchange(each, ...statements.flatMap(([name]) => run(name)));
+      const rows = await repeatIfOnPrimary(i < 4 ? oneAtATime : pipelined);
       expect(rows).toEqual([["public", "web", `${i}`], rowOn(standby, "web", `${i}`)]);
     }
   });
