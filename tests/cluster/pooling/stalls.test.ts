@@ -151,6 +151,26 @@ test("blocks with a pipelined BEGIN stay stalled when they leave the fast path",
   await other.terminate();
 });
 
+test.each(["a block", "a block with a pipelined BEGIN"] as const)(
+  "listening clients that run %s take only one connection of the reserve",
+  async (kind) => {
+    await using own = new Scope();
+    const { holder, other, victims } = await startWithClients(own);
+    // The BEGIN of a client with shared channels cannot be deferred.
+    for (const victim of victims) await victim.rows("LISTEN events");
+    await holder.rows("BEGIN; LOCK orders");
+    const running = Promise.all(victims.map((victim) => run(victim, requests[kind])));
+    running.catch(() => {});
+    // One of the pool's connections listens, so this count includes one of the reserve.
+    await eventually(async () => (await waitingOnServer()) >= SIZE);
+    for (let n = 0; n < 10; n++) await other.rows("TABLE users");
+    expect(await waitingOnServer()).toBe(SIZE);
+    await holder.terminate();
+    await running;
+    for (const client of [other, ...victims]) await client.terminate();
+  },
+);
+
 test.each([
   [
     "list lengths",

@@ -186,7 +186,9 @@ export class Lease implements Conn, Borrower, ConnHandler, ClientLease, SetupObs
     const session = this.#owner.host.activeSession;
     const analysis = session?.busy ? session.requests.lastStatement : undefined;
     if (session === undefined || analysis === undefined) return undefined;
-    // BEGIN says nothing about what follows, and COMMIT may wait for a standby.
+    // A BEGIN that could not be deferred stands for its block, which may stall.
+    if (this.isWaiting && this.awaitsBegin) return this.#owner.queryIdOf(analysis);
+    // BEGIN itself does not stall, and COMMIT may wait for a standby.
     const { statement } = analysis;
     const isBoundary = isBegin(statement) || transactionEndOf(statement) !== "none";
     if (isBoundary && isOnlyControl(analysis)) return undefined;
