@@ -28,8 +28,6 @@ export interface BlockLocation {
   readonly isLazy: boolean;
   /** Whether it has begun to move for a statement that is not sent yet. */
   readonly isMoving?: boolean;
-  /** Whether its local settings can be replayed, even if an unfinished portal keeps it from moving. */
-  readonly hasLog?: boolean;
   /** Whether it can move, and its pool is stalled, so that it may have to be evicted. */
   readonly mayBeEvicted?: boolean;
 }

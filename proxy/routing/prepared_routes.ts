@@ -16,7 +16,7 @@ import {
 } from "./reads.ts";
 import type { Route } from "./routes.ts";
 import type { RoutingSession } from "./session_routing.ts";
-import { readsOnPrimary, snapshotLookups } from "./snapshot_routing.ts";
+import { hasOneSnapshot, snapshotLookups } from "./snapshot_routing.ts";
 import { isInReadWriteBlock } from "./transaction_blocks.ts";
 import { needsPrimaryTime } from "./transaction_time.ts";
 import type { RoutingView } from "./view.ts";
@@ -73,7 +73,7 @@ export function decidePrepared(
   }
   const readsOnStandby = isRead && (!isOnPrimary || nodes.length > 1);
   const lookups = readsOnStandby
-    ? [...snapshotLookups(session, catalog), ...executedFunctionLookups(session, catalog)]
+    ? [...snapshotLookups(session), ...executedFunctionLookups(session, catalog)]
     : [];
   if (lookups.length > 0) return { kind: "lookup", lookups };
   if (isRead && nodes.length > 1) {
@@ -144,7 +144,7 @@ function mustMove(
     return true;
   if (!rules.loadBalance) return false;
   if (nodes.some((id) => isLagging(cluster, rules, id))) return true;
-  if (session.status !== "I" && readsOnPrimary(session, catalog)) return true;
+  if (session.status !== "I" && hasOneSnapshot(session)) return true;
   if (session.setOnPrimary !== "nothing" || session.hasLocalSettings || session.hasPendingSettings)
     return true;
   if (functionEffects(session, catalog) === "settings" || mayHoldLock(session, catalog))

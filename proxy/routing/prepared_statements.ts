@@ -6,7 +6,6 @@ import type {
   RelationName,
   StatementAnalysis,
 } from "../../core/sql/analysis/analyze.ts";
-import type { SnapshotTarget } from "../../core/sql/analysis/snapshot_target.ts";
 
 /** A prepared statement. A read on several nodes is executed on one of them. */
 export type PreparedInfo = {
@@ -33,8 +32,6 @@ export type PreparedInfo = {
   readonly added: readonly string[];
   /** What each execution invalidates in the query cache. */
   readonly changes: Changes;
-  /** Where each execution runs while a standby has the transaction's snapshot. */
-  readonly snapshotPlace: SnapshotTarget;
   /** What each execution may set on its node. */
   readonly setting: Pick<StatementAnalysis, "userFunctions" | "nodeSettingScope">;
   /** Whether the statement is itself a PREPARE, EXECUTE or DEALLOCATE, which is possible with Parse. */

@@ -21,7 +21,7 @@ import type { Route, RouteReason } from "./routes.ts";
 import type { RoutingRules } from "./rules.ts";
 import { readingNode, reselectReadNode } from "./session_nodes.ts";
 import { isRead, isTraced, type RoutingSession } from "./session_routing.ts";
-import { readsOnPrimary, snapshotLookups } from "./snapshot_routing.ts";
+import { hasOneSnapshot, snapshotLookups } from "./snapshot_routing.ts";
 import { isInReadWriteBlock } from "./transaction_blocks.ts";
 import { needsPrimaryTime } from "./transaction_time.ts";
 import type { RoutingView } from "./view.ts";
@@ -107,7 +107,7 @@ function primaryReasonFromSession(
   if (session.writing) return "wrote_in_transaction";
   if (session.failed) return "failed_transaction";
   if (session.hasLocalSettings && !session.block.isMovable) return "set_on_primary";
-  if (!readsOnPrimary(session, view.catalog))
+  if (!hasOneSnapshot(session))
     return isInReadWriteBlock(session, rules) ? "read_write_transaction" : undefined;
   return session.isolation === "serializable" ? "serializable" : "one_snapshot";
 }
@@ -267,7 +267,7 @@ function missingLookups(
     lookups ??= [];
     if (lookups.length < LOOKUPS_MAX) lookups.push(lookup);
   };
-  const forSnapshot = snapshotLookups(session, catalog);
+  const forSnapshot = snapshotLookups(session);
   for (const lookup of forSnapshot) addLookup(lookup);
   // Session-specific lookups cannot be shared, and with one node they cannot change the route.
   const hasChoice = view.cluster.nodes.length > 1 || view.isPreview === true;

@@ -8,7 +8,6 @@ import type { StatementAnalysis } from "../../core/sql/analysis/analyze.ts";
 import { runsInFailedTransaction } from "../../core/sql/analysis/transaction_end.ts";
 import { isPoolShow } from "../../core/sql/syntax/statement.ts";
 import { primaryOf } from "./balance.ts";
-import { fixedStandbyOf, routeOnFixedStandby } from "./fixed_standby.ts";
 import { decideExecuting, decidePrepared } from "./prepared_routes.ts";
 import { decideRead, explainLookupRoute } from "./reads.ts";
 import { decideReplicated } from "./replicated.ts";
@@ -61,8 +60,6 @@ function decideStreaming(
   if (session.status === "I") return decideByKind(analysis, sql, session, view);
   if (session.failed && !runsInFailedTransaction(analysis.statement))
     return rules.routes.one(session.block.node ?? primaryOf(cluster), "failed_transaction");
-  const standby = fixedStandbyOf(session, cluster);
-  if (standby !== undefined) return routeOnFixedStandby(analysis, sql, standby, session, view);
   const route = session.block.isMovable ? routeInMovableBlock(analysis, session, view) : undefined;
   return route ?? decideByKind(analysis, sql, session, view);
 }

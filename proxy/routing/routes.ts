@@ -53,8 +53,6 @@ export type LookupRoute = {
   readonly lookups: readonly CatalogLookup[];
   /** For `read_consistency`. */
   readonly freshness?: FenceStep;
-  /** No node can run the statement correctly, so it fails with this ErrorResponse. */
-  readonly rejection?: Uint8Array;
 };
 
 /** Caches the routes for one configuration of one engine. */

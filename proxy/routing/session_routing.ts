@@ -224,7 +224,7 @@ function primaryOnlyIsolationScope({
   return statement.name === "transaction" ? "transaction" : "session";
 }
 
-export const selectsOnlyJit = ({
+const selectsOnlyJit = ({
   statement,
   multiStatement,
   settingChanges,

@@ -1,16 +1,11 @@
 /**
- * Above READ COMMITTED a transaction has one snapshot, on one node. A read-write transaction uses
- * the primary, since reads elsewhere would not be protected against concurrent updates. A read-only
- * one is pinned to the node of its first query, and cannot read tables missing there, such as
- * unlogged tables on a standby.
+ * Above READ COMMITTED a transaction has one snapshot, which cannot move to another server. It is
+ * taken on the primary, since any later statement may need that server.
  */
 
 import type { StatementAnalysis } from "../../core/sql/analysis/analyze.ts";
-import type { CatalogLookup, CatalogLookups } from "./catalog_lookups.ts";
+import type { CatalogLookup } from "./catalog_lookups.ts";
 import type { RoutingSession } from "./session_routing.ts";
-
-export const allowsStandbySnapshot = (session: RoutingSession): boolean =>
-  session.isolation === "repeatable_read" && session.readOnlyTransaction && session.block.isMovable;
 
 /** Whether the statement makes PostgreSQL take the transaction's snapshot. */
 export function acquiresSnapshot({ statement, destination, reason }: StatementAnalysis): boolean {
@@ -32,25 +27,12 @@ export function mayTakeSnapshot(analysis: StatementAnalysis): boolean {
   return multiStatement && !onlySettings && savepointsWithin !== "all" && !containsTransactionEnd;
 }
 
-/** Whether the transaction has its snapshot on the primary, or must take it there. */
-export function readsOnPrimary(session: RoutingSession, catalog: CatalogLookups): boolean {
-  const { isolation } = session;
-  if (isolation !== "repeatable_read") return isolation === "serializable";
-  // A transaction may read the session's temporary objects later, which are on the primary.
-  return !allowsStandbySnapshot(session) || catalog.anyTemporary() === true;
-}
+export const hasOneSnapshot = ({ isolation }: Pick<RoutingSession, "isolation">): boolean =>
+  isolation === "repeatable_read" || isolation === "serializable";
 
 /** The lookups needed before the transaction can read on a standby. */
-export function snapshotLookups(
-  session: RoutingSession,
-  catalog: CatalogLookups,
-): readonly CatalogLookup[] {
-  if (session.status === "I") return noLookups;
-  if (session.isolation === "unknown") return isolationLookup;
-  return allowsStandbySnapshot(session) && catalog.anyTemporary() === undefined
-    ? temporaryLookup
-    : noLookups;
-}
+export const snapshotLookups = (session: RoutingSession): readonly CatalogLookup[] =>
+  session.status !== "I" && session.isolation === "unknown" ? isolationLookup : noLookups;
+
 const noLookups: readonly CatalogLookup[] = [];
 export const isolationLookup: readonly CatalogLookup[] = [{ kind: "isolation" }];
-const temporaryLookup: readonly CatalogLookup[] = [{ kind: "any_temporary" }];

@@ -9,8 +9,8 @@ export type Stage = number;
 
 export const NO_TRANSACTION: Stage = 0;
 
-/** Where the block is open. `snapshot`: on the read node, which it cannot leave. */
-export type Place = "nowhere" | "primary" | "reader" | "snapshot";
+/** Where the block is open. */
+export type Place = "nowhere" | "primary" | "reader";
 
 const OPEN = 1;
 const HAS_WRITTEN = 2;
@@ -19,7 +19,7 @@ const READ_ONLY = 8;
 const PLACE_SHIFT = 4;
 const LEVEL_SHIFT = 6;
 
-const places = ["primary", "nowhere", "reader", "snapshot"] as const;
+const places = ["primary", "nowhere", "reader"] as const;
 const levels = ["unknown", "read_committed", "serializable", "repeatable_read"] as const;
 
 /** The stage of the session's open transaction. */

@@ -10,7 +10,7 @@ import type { Route } from "./routes.ts";
 import type { RoutingRules } from "./rules.ts";
 import { readingNode } from "./session_nodes.ts";
 import type { RoutingSession } from "./session_routing.ts";
-import { isolationLookup } from "./snapshot_routing.ts";
+import { hasOneSnapshot, isolationLookup } from "./snapshot_routing.ts";
 import type { RoutingView } from "./view.ts";
 
 /** load_balance_transactions = read_only: the locks of such a block must work as on a single server. */
@@ -28,9 +28,9 @@ export function mayBeginOnStandby(
   rules: RoutingRules,
 ): boolean {
   if (!rules.loadBalance || cluster.mode === "raw" || cluster.nodes.length === 1) return false;
-  if (session.setOnPrimary === "session" || modes.isolation === "serializable") return false;
-  const needsReadOnly = !rules.balancesAllBlocks || modes.isolation === "repeatable read";
-  if (needsReadOnly && !session.beginsReadOnly(modes)) return false;
+  if (session.setOnPrimary === "session") return false;
+  if (modes.isolation === "repeatable read" || modes.isolation === "serializable") return false;
+  if (!rules.balancesAllBlocks && !session.beginsReadOnly(modes)) return false;
   return rules.statementLevel || session.loadBalanceNode !== primaryOf(cluster);
 }
 
@@ -71,6 +71,7 @@ export function expectedNode(session: RoutingSession, view: RoutingView): NodeId
   const mayUseStandby =
     rules.loadBalance &&
     exemptsLocalSettings(session, rules) &&
+    !hasOneSnapshot(session) &&
     session.setOnPrimary === "nothing" &&
     !(session.writing || session.failed || session.isRetrying);
   const node = mayUseStandby ? readingNode(session, view) : undefined;

@@ -188,8 +188,7 @@ export class Session implements HandledSession {
     }
     if (this.admission.policies.isActive) {
       const error = this.admission.checkMessage(bytes, at, end);
-      const isHandled = error && messages.rejectStatement(bytes.subarray(at, end), error);
-      if (isHandled !== undefined) return isHandled;
+      if (error !== undefined) return messages.rejectStatement(bytes.subarray(at, end), error);
     }
     switch (type) {
       case FRONTEND.Query:

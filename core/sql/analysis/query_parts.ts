@@ -7,7 +7,6 @@ import { statementRanges } from "../syntax/query_string.ts";
 import { TokenizedSql } from "../syntax/tokens.ts";
 import type { StatementAnalysis } from "./analyze.ts";
 import { mayUseDefaults } from "./replication_analysis.ts";
-import { snapshotTarget } from "./snapshot_target.ts";
 import { precedesSnapshot } from "./transaction_block.ts";
 import { isBegin, isChained, transactionEndOf } from "./transaction_end.ts";
 
@@ -156,50 +155,6 @@ export function partsBeforeSnapshot(sql: string, context: PartsContext): readonl
   }
   const parts = statements.slice(0, count + 1);
   return parts.map(({ from, to }, index) => ({ from, to: index < count ? to : sql.length }));
-}
-
-/**
- * Splits a query in a transaction block so that parts can be routed separately. Consecutive reads
- * form one part, as does everything from the end of the block or from COPY FROM.
- *
- * With `hasSnapshot`, a standby holds the snapshot. Then no parts are returned if a statement would
- * create state there that the primary needs.
- */
-export function partsInBlock(sql: string, analyze: PartsContext["analyze"]): readonly QueryPart[] {
-  if (lexerSettings.test(sql)) return [];
-  const parts: { from: number; to: number }[] = [];
-  let followsRead = false;
-  for (const { from, to } of statementRanges(sql, true)) {
-    const analysis = analyze(sql.slice(from, to));
-    const { statement } = analysis;
-    if (statement.kind === "copy" && statement.fromClient)
-      return [...parts, { from, to: sql.length }];
-    // The statements after the block are one implicit transaction.
-    if (transactionEndOf(statement) !== "none") {
-      const hasRest = statementRanges(sql.slice(to), true).length > 0;
-      const end = { from, to: hasRest ? to : sql.length };
-      return [...parts, end, ...(hasRest ? [{ from: to, to: sql.length }] : [])];
-    }
-    if (preventsSplit(analysis)) return [];
-    const isRead =
-      statement.kind === "select" &&
-      analysis.nodeSettingScope === "nothing" &&
-      snapshotTarget(analysis) === "standby";
-    const previous = parts.at(-1);
-    if (isRead && followsRead && previous !== undefined) previous.to = to;
-    else parts.push({ from, to });
-    followsRead = isRead;
-  }
-  return parts;
-}
-
-function preventsSplit(analysis: StatementAnalysis): boolean {
-  const { statement, calledFunctions, stateLevel, nodeSettingScope } = analysis;
-  if (statement.kind === "prepare") return false;
-  const isRoutedAlone = nodeSettingScope !== "nothing" || snapshotTarget(analysis) !== "standby";
-  if (statement.kind === "select" && isRoutedAlone) return false;
-  const notifies = calledFunctions.some(({ name }) => name === "pg_notify");
-  return notifies || stateLevel === "state" || nodeSettingScope !== "nothing";
 }
 
 const controlWords: ReadonlySet<string> = new Set([

@@ -84,9 +84,7 @@ export class ForwardedRequests implements RequestHandler {
   get isMidRequest(): boolean {
     if (!this.#parts.responses.empty || this.messages.expects !== "request") return true;
     const [portal] = this.#parts.names.portals.values();
-    return (
-      this.#parts.queries.hasUnsentParts || (this.#parts.segment.isOpen && portal !== undefined)
-    );
+    return this.#parts.segment.isOpen && portal !== undefined;
   }
 
   get isClientWaiting(): boolean {

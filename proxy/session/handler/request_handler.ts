@@ -114,11 +114,8 @@ export interface ClientMessages extends MessageReader {
   copyEnd(bytes: Uint8Array, at: number, end: number): void;
   /** Another message came during COPY. If COPY reads it, COPY fails; otherwise it is an ordinary one. */
   unexpectedInCopy(type: number, at: number, end: number): boolean;
-  /**
-   * Fails a Query, Parse or Bind that a policy has rejected, as a server error would. Undefined if
-   * the statement is already running.
-   */
-  rejectStatement(message: Uint8Array, error: Uint8Array): boolean | undefined;
+  /** Fails a Query, Parse or Bind that a policy has rejected, as a server error would. */
+  rejectStatement(message: Uint8Array, error: Uint8Array): boolean;
   terminate(): boolean;
 }
 

@@ -23,7 +23,6 @@ import {
 } from "../../routing/balance.ts";
 import type { BeginModes, ClientTransaction } from "../../routing/client_transaction.ts";
 import { endFunctionEffects, takeCreatedTempFlag } from "../../routing/executed_functions.ts";
-import { fixedStandbyOf } from "../../routing/fixed_standby.ts";
 import type { SessionFence } from "../../routing/freshness.ts";
 import { withIndirectCalls } from "../../routing/functions.ts";
 import { onlySetsLocally } from "../../routing/local_settings.ts";
@@ -387,11 +386,6 @@ export class SessionRouter extends SqlDecoder {
   /** Whether the other nodes replay the WAL of the primary. */
   get replaysWal(): boolean {
     return this.#engine.state.mode === "streaming_replication";
-  }
-
-  /** The standby that has the block, if that cannot move. */
-  get fixedStandby(): NodeId | undefined {
-    return fixedStandbyOf(this.session, this.#cluster.state);
   }
 
   /** The role as SHOW pool_nodes shows it. */

@@ -9,7 +9,6 @@ import type {
   RelationName,
   StatementAnalysis,
 } from "../../../core/sql/analysis/analyze.ts";
-import { type SnapshotTarget, snapshotTarget } from "../../../core/sql/analysis/snapshot_target.ts";
 import type { TableColumns } from "../../../core/sql/rewrite/table_columns.ts";
 import type { PreparedInfo } from "../../routing/prepared_statements.ts";
 import { emptyDescription } from "../protocol/messages.ts";
@@ -56,7 +55,6 @@ export class SqlStatement extends ConfirmedStatement implements PreparedInfo {
   readonly fills: readonly RelationName[];
   readonly inserts: readonly RelationName[];
   readonly changes: Changes;
-  readonly snapshotPlace: SnapshotTarget;
   readonly setting: PreparedInfo["setting"];
   /** The columns of the tables in `fills`. */
   targetColumns: readonly (TableColumns | undefined)[] = none;
@@ -85,7 +83,6 @@ export class SqlStatement extends ConfirmedStatement implements PreparedInfo {
     this.fills = prepare.fills;
     this.inserts = prepare.inserts;
     this.changes = prepare.changes;
-    this.snapshotPlace = snapshotTarget(analysis);
     this.setting = analysis;
   }
 

@@ -10,7 +10,6 @@ import type { NodeId } from "../../../core/base/state.ts";
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import { changesIncludingCalls } from "../../../core/sql/analysis/cache_analysis.ts";
 import { stillPrepared } from "../../../core/sql/analysis/prepare_analysis.ts";
-import { snapshotTarget } from "../../../core/sql/analysis/snapshot_target.ts";
 import { discardsAll } from "../../../core/sql/syntax/statement.ts";
 import type { CatalogLookups } from "../../routing/catalog_lookups.ts";
 import type { PreparedInfo, PreparedStatements } from "../../routing/prepared_statements.ts";
@@ -347,7 +346,6 @@ const toPreparedInfo = (
   inserts: analysis.inserts,
   added: added?.expressions ?? none,
   changes: changesIncludingCalls(analysis.cache),
-  snapshotPlace: snapshotTarget(analysis),
   setting: analysis,
   usesNames: mayUseNames(analysis, sql),
 });

@@ -71,8 +71,8 @@ export class Outbound {
     if (isFirst) this.#sent = { link, messages, statementCount };
   }
 
-  /** Like `send`. A request between the replay and its COMMIT or ROLLBACK is sent in one write with the latter. */
-  sendEnd(link: NodeLink, message: Uint8Array): void {
+  /** Like `send`. A request between the replay and its ROLLBACK is sent in one write with the latter. */
+  sendRollback(link: NodeLink, message: Uint8Array): void {
     const sent = this.#sent;
     if (this.#link !== link || this.#streamingTo !== undefined) this.send(link, message);
     else {

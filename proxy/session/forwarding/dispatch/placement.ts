@@ -9,7 +9,6 @@ import { literal } from "../../../../core/sql/syntax/quoting.ts";
 import { FRONTEND } from "../../../../core/wire/codes.ts";
 import { isMovableRead } from "../../../catalog/movable_reads.ts";
 import type { ClientTransaction } from "../../../routing/client_transaction.ts";
-import { needsPrimaryError } from "../../../routing/fixed_standby.ts";
 import type { Protocol } from "../../../routing/route.ts";
 import type { NodesRoute } from "../../../routing/routes.ts";
 import type { Targets } from "../../handler/internal_responses.ts";
@@ -67,8 +66,7 @@ export class Placement implements BlockView {
     if (route.kind === "proxy") return { link: primaryLink, reason: "read" };
     if (step === "Parse" && this.#mustSkipLookup(analysis)) {
       this.isGuess = true;
-      const node = router.fixedStandby ?? router.routedPrimary;
-      return { link: nodes.linkTo(node), reason: "load_balanced" };
+      return { link: nodes.linkTo(router.routedPrimary), reason: "load_balanced" };
     }
     internalQueries.resolveRoute(route, "extended", takesSnapshot(analysis, "Parse"));
     return undefined;
@@ -103,28 +101,25 @@ export class Placement implements BlockView {
 
   // ---------------------------------------------------------------- transaction blocks
 
-  /** Applies the open block to a route. Undefined if the statement is rejected, once nothing is pending. */
+  /** Applies the open block to a route. */
   inBlock(
     { analysis, sql }: StatementText,
     { link, reason }: Routed,
     { bytes, at }: Input,
-  ): Target | undefined {
-    const { internalQueries, transaction } = this.#session;
+  ): Target {
+    const { transaction } = this.#session;
     if (!transaction.isOpen && !transaction.hasBegun) return { link, reason, use: "none" };
     const shape = bytes ? shapeOf(bytes, at) : "part";
     const size = bytes ? statementSize(bytes, at) : Infinity;
     const isParse = bytes?.[at] === FRONTEND.Parse;
-    const target = targetInBlock({ analysis, sql, link, reason, shape, size, isParse }, this);
-    if (target === undefined) internalQueries.rejectWaiting(needsPrimaryError);
-    else this.isGuess ||= isParse && target.link !== link && target.use === "none";
+    const target = targetInBlock({ analysis, sql, link, reason, shape, size }, this);
+    this.isGuess ||= isParse && target.link !== link && target.use === "none";
     return target;
   }
 
   /** For a message with unknown effects. */
   get anyTarget(): Target {
-    const { nodes, primaryLink, router } = this.#session;
-    const link = nodes.linkTo(router.fixedStandby ?? primaryLink.id);
-    return { link, reason: "write", use: "fix" };
+    return { link: this.#session.primaryLink, reason: "write", use: "fix" };
   }
 
   get transaction(): ClientTransaction {
@@ -245,9 +240,10 @@ export class Placement implements BlockView {
     const routed: Routed = segment.staysOnPrimary
       ? { link: primaryLink, reason: "segment" }
       : { link: nodes.linkTo(route.main), reason: route.why };
-    const statement = { analysis, sql: "", shape: "whole", size: 0, isParse: false } as const;
-    const { link, reason } =
-      (transaction.isOpen && targetInBlock({ ...statement, ...routed }, this)) || routed;
+    const statement = { analysis, sql: "", shape: "whole", size: 0 } as const;
+    const { link, reason } = transaction.isOpen
+      ? targetInBlock({ ...statement, ...routed }, this)
+      : routed;
     return { nodes: [link.id], reason: link.id === route.main ? undefined : reason };
   }
 }

@@ -131,12 +131,11 @@ export class InternalQueries {
 
   /** Runs the lookups that a routing decision depends on. */
   resolveRoute(
-    { lookups, freshness, rejection }: LookupRoute,
+    { lookups, freshness }: LookupRoute,
     protocol: Protocol,
     mayTakeSnapshot: boolean,
   ): false {
     const { router } = this.#session;
-    if (rejection !== undefined) return this.rejectWaiting(rejection);
     if (freshness === undefined) return this.catalog(lookups, protocol, mayTakeSnapshot);
     router.fence?.run(freshness, protocol);
     return false;

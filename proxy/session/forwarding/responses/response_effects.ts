@@ -9,7 +9,7 @@ import { stateFlag } from "../../../../core/sql/analysis/session_state_flags.ts"
 import { recordResetRollback, setsSessionScope } from "../../../routing/session_routing.ts";
 import { anyWriteSql, mayBeMultiStatement, mayPartlyPersist } from "../../protocol/effects.ts";
 import { syncMessage } from "../../protocol/internal_messages.ts";
-import { positionAfter, withPosition } from "../../protocol/messages.ts";
+import { withPosition } from "../../protocol/messages.ts";
 import {
   endsRequest,
   FAILED,
@@ -182,7 +182,6 @@ export class ResponseEffects implements EffectEvents {
   }
 
   #queryDone(pending: PendingResponse): void {
-    if (pending.failed && pending.part?.isLast === false) this.#session.dropStalled();
     if (pending.visibility !== "all") return;
     const analysis = pending.subject as StatementAnalysis;
     const { extended, primaryLink, transaction } = this.#session;
@@ -440,15 +439,14 @@ export class ResponseEffects implements EffectEvents {
 }
 
 /**
- * Returns the error that PostgreSQL would raise first, or this error with the client's query
- * position or statement name.
+ * Returns the error that PostgreSQL would raise first, or this error with the client's
+ * statement name.
  */
 function replacementError(pending: PendingResponse, error: Uint8Array): Uint8Array | undefined {
-  const { errorOverride, part } = pending;
+  const { errorOverride } = pending;
   const subject = subjectOf(pending);
   // A position would refer to another statement.
   if (subject === REPLAY) return isFatal(error) ? undefined : withPosition(error, () => undefined);
-  if (part !== undefined && !isFatal(error)) return withPosition(error, positionAfter(part.before));
   if (errorOverride !== undefined && fieldOf(error, "V") === "ERROR") return errorOverride;
   if (!(subject instanceof Portal)) return undefined;
   const { statement, shared } = subject;

@@ -40,8 +40,6 @@ import { isReset, ResetCache } from "../settings/reset_cache.ts";
 import { replayOfQuery } from "../transactions/block_log.ts";
 import type { TransactionBlock } from "../transactions/transaction_block.ts";
 import type { CopyIn } from "./copy_in.ts";
-import type { SplitQueryContext } from "./split_query.ts";
-import { type SplitQuery, splitForStandby } from "./split_query.ts";
 
 type SimpleQueriesContext = Pick<
   SessionCore,
@@ -59,8 +57,7 @@ type SimpleQueriesContext = Pick<
 > &
   ParameterRestoreContext &
   PooledSetsContext &
-  ResetCacheContext &
-  SplitQueryContext & {
+  ResetCacheContext & {
     readonly streaming: StreamedMessage;
     readonly nodes: SessionNodes;
     readonly block: TransactionBlock;
@@ -80,8 +77,6 @@ export class SimpleQueries {
   readonly #session: SimpleQueriesContext;
 
   readonly #cached: CachedResponses | undefined;
-  /** The waiting Query runs in parts. */
-  #split: SplitQuery | undefined;
   /** Created lazily. */
   #resetCache: ResetCache | undefined;
 
@@ -93,7 +88,6 @@ export class SimpleQueries {
 
   /** `originalSql` is set if pgpool rewrote the query. */
   query(bytes: Uint8Array, at: number, end: number, originalSql?: string): boolean {
-    if (this.#split !== undefined) return this.#runPart(this.#split, bytes);
     const session = this.#session;
     const sql = session.router.decodeSql(bytes, at + 5, end - 1);
     if (bytes[end - 1] !== 0) return session.protocolViolation(invalidString);
@@ -119,8 +113,6 @@ export class SimpleQueries {
         if (!session.responses.empty) return session.waitDrained();
         return this.#respondToParts(parts, sql, bytes);
       }
-      const split = splitForStandby(session, analysis, sql);
-      if (split !== undefined) return this.#runPart(split, bytes);
     }
     return this.#run(sql, analysis, originalSql ?? sql, at, end, bytes);
   }
@@ -218,32 +210,6 @@ export class SimpleQueries {
     return equivalent === undefined ? analysis : router.analysis(equivalent);
   }
 
-  /** Sends the next part of a query string. The client's message in the chunk `bytes` waits until the last one is sent. */
-  #runPart(split: SplitQuery, bytes: Uint8Array): boolean {
-    const session = this.#session;
-    if (!session.responses.empty) return session.waitDrained();
-    this.#split = split;
-    const { text: sql, sent } = split;
-    const message = queryMessage(sql);
-    const analysis = session.router.analysis(sql);
-    const isHandled = session.out.from(message, bytes, () =>
-      this.#run(sql, analysis, split.sql, 0, message.length, message),
-    );
-    // A part that pgpool has refused itself ends the query string.
-    if (!isHandled || (split.sent > sent && !split.isSent)) return false;
-    this.#split = undefined;
-    return true;
-  }
-
-  /** An error has ended the waiting Query. */
-  clearParts(): void {
-    this.#split = undefined;
-  }
-
-  get hasUnsentParts(): boolean {
-    return this.#split !== undefined;
-  }
-
   /** Handles a Query whose end has not arrived yet. */
   streamedQuery(bytes: Uint8Array, at: number, end: number): boolean {
     const prefix = this.#session.router.decodePrefix(bytes, at + 5, end);
@@ -273,11 +239,10 @@ export class SimpleQueries {
     const inSegment = segment.beforeQuery(analysis);
     if (inSegment === "wait") return session.waitDrained();
     const isJoined = inSegment === "joined";
-    const mayBeCached = !isJoined && this.#split === undefined;
     const isIdle = cache?.cachesResults === true && this.#cached?.isIdleRead(analysis) === true;
     const route = (isIdle ? router.stateless : router).decide(analysis, sql, "simple");
     if (route.kind === "lookup") {
-      const fenced = isIdle && mayBeCached ? this.#cached?.fencedLink(route) : undefined;
+      const fenced = isIdle && !isJoined ? this.#cached?.fencedLink(route) : undefined;
       const found = fenced && this.#cached?.query(statement, fenced, true);
       if (found === "hit" || found === "stall") return found === "hit";
       return session.internalQueries.resolveRoute(
@@ -298,7 +263,7 @@ export class SimpleQueries {
     const { link, reason } = target;
 
     // Respond without it if possible.
-    const found = mayBeCached && cache?.cachesResults && this.#cached?.query(statement, link);
+    const found = !isJoined && cache?.cachesResults && this.#cached?.query(statement, link);
     if (found === "hit" || found === "stall") return found === "hit";
     if (cache?.maySend(analysis) === false) return false;
     const changed = locations.changedFor(analysis);
@@ -323,14 +288,13 @@ export class SimpleQueries {
     const joinsWork = isJoined && segment.staysOnPrimary && beginsTransaction(analysis);
     if (isJoined) segment.endedOn(link);
     session.extended.querySent(analysis);
-    if ((this.#split?.sent ?? 0) === 0) ports.recorder.statement(originalSql);
+    ports.recorder.statement(originalSql);
     if (bytes !== undefined && analysis.reason === "unparsable") ports.recorder.unparsable(sql);
     session.executions.onSent({ analysis, sql, link, reason, label: "", isFollowed });
     // Never retry on another server, where the PID is a different process.
     if (analysis.signalledPid !== undefined) session.retryBuffer.invalidate();
     const pending = responses.expect("Query", link, analysis);
     pending.joinsWork = joinsWork;
-    pending.part = this.#split?.takePart();
     if (target.use === "log" && bytes !== undefined)
       block.log?.expect(
         { ...statement, messages: replayOfQuery(bytes.subarray(at, end)) },
@@ -353,14 +317,12 @@ export class SimpleQueries {
     { main, why }: NodesRoute,
     isJoined: boolean,
   ): Routed | undefined {
-    const { nodes, placement, primaryLink, router } = this.#session;
+    const { nodes, placement, primaryLink } = this.#session;
     const link = nodes.linkTo(main);
     if (isJoined) return { link: primaryLink, reason: link === primaryLink ? why : "segment" };
     const holder = placement.holderFor(analysis, "simple");
     if (holder !== undefined) return holder === "wait" ? undefined : { link: holder, reason: why };
-    // After its block, the reads of a query string must see its writes.
-    const followsBlock = this.#split !== undefined && router.fixedStandby === undefined;
-    return followsBlock ? { link: primaryLink, reason: "multi_statement" } : { link, reason: why };
+    return { link, reason: why };
   }
 
   functionCall(at: number, end: number): boolean {

@@ -22,7 +22,7 @@ export type BlockReplayContext = Pick<
  */
 export type Follower = "segment" | "query" | "nothing";
 
-const endMessages = { ROLLBACK: queryMessage("ROLLBACK"), COMMIT: queryMessage("COMMIT") };
+const rollbackMessage = queryMessage("ROLLBACK");
 
 export function sendReplay(
   session: BlockReplayContext,
@@ -60,16 +60,12 @@ export function expectReplayed(
 }
 
 /** Requires that the server's segment has ended. */
-export function sendEnd(
-  session: BlockReplayContext,
-  link: NodeLink,
-  end: "ROLLBACK" | "COMMIT",
-): void {
+export function sendRollback(session: BlockReplayContext, link: NodeLink): void {
   const { names, observer, out, responses } = session;
   if (!link.lost) {
-    observer?.toNode(link.id, end);
+    observer?.toNode(link.id, "ROLLBACK");
     responses.expectInternal("Query", link, MOVE);
-    out.sendEnd(link, endMessages[end]);
+    out.sendRollback(link, rollbackMessage);
     names.statements.parsed("")?.evictFrom(link);
   }
   link.assumeStatus(IDLE);

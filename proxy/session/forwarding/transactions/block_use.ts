@@ -4,6 +4,7 @@ import type { RouteReason } from "../../../../core/reports/view/route_reasons.ts
 import { isPlainEnd } from "../../../../core/sql/analysis/transaction_end.ts";
 import type { ClientTransaction } from "../../../routing/client_transaction.ts";
 import { isReplayable } from "../../../routing/local_settings.ts";
+import { hasOneSnapshot } from "../../../routing/snapshot_routing.ts";
 import type { NodeLink } from "../../protocol/pending_response.ts";
 import type { StatementText } from "../../statements/peek_statement.ts";
 import type { BlockLog } from "./block_log.ts";
@@ -18,7 +19,7 @@ export type BlockUse =
   | "log"
   /** It reads, and may give up its table locks. */
   | "read"
-  /** The block must stay on this server. */
+  /** The block must stay on the primary. */
   | "fix";
 
 export type Target = {
@@ -49,27 +50,22 @@ export type RoutedStatement = StatementText & {
   readonly reason: RouteReason;
   readonly shape: RequestShape;
   readonly size: number;
-  readonly isParse: boolean;
 };
 
-/** Undefined if the statement needs the primary, and cannot run there. */
-export function targetInBlock(statement: RoutedStatement, block: BlockView): Target | undefined {
+export function targetInBlock(statement: RoutedStatement, block: BlockView): Target {
   const { log, link: home = block.primaryLink } = block;
   if (log !== undefined) return targetInMovable(statement, log, block);
-  const { link, reason, shape } = statement;
+  const { link, reason } = statement;
   if (link === home) {
     const isRead = reason === "load_balanced" && block.transaction.isolation === "read_committed";
     return { link, reason, use: isRead || reason === "transaction_control" ? "none" : "fix" };
   }
   if (mayRunAlone(statement, block)) return { link, reason, use: "alone" };
-  if (home === block.primaryLink) return { link: home, reason: "open_on_primary", use: "fix" };
-  // The Bind is routed again.
-  const mayStay = statement.isParse && shape === "part";
-  return mayStay ? { link: home, reason, use: "none" } : undefined;
+  return { link: home, reason: "open_on_primary", use: "fix" };
 }
 
+/** Whether a read can use a standby although its block is fixed to the primary. */
 function mayRunAlone({ analysis, link, reason, shape }: RoutedStatement, block: BlockView) {
-  if (link === block.primaryLink) return shape === "whole" || shape === "limited";
   if (reason === "backend_pid") return true;
   // The holders of that pool may be waiting for this client's locks.
   return shape === "whole" && analysis.statement.kind !== "deallocate" && !block.wouldWait(link);
@@ -82,12 +78,14 @@ function targetInMovable(statement: RoutedStatement, log: BlockLog, block: Block
   const toPrimary = (): Target =>
     link === primaryLink ? to("fix") : { link: primaryLink, reason: "open_on_primary", use: "fix" };
 
+  // A portal that may stay open cannot move.
+  if (shape === "portal" && reason !== "failed_transaction") return toPrimary();
   const { kind } = analysis.statement;
   const isNameOnly = kind === "deallocate" && !analysis.multiStatement;
   if (reason === "failed_transaction" || isPlainEnd(analysis) || kind === "empty" || isNameOnly)
     return { link: block.link ?? link, reason, use: "none" };
   if (isReplayable(analysis, transaction)) {
-    if (!log.hasRoom(statement.size) || shape === "portal") return toPrimary();
+    if (!log.hasRoom(statement.size)) return toPrimary();
     // The block may go on to write, which must not wait for a standby.
     const avoidsWait =
       link !== primaryLink && block.wouldWait(link) && !block.wouldWait(primaryLink);
@@ -96,12 +94,9 @@ function targetInMovable(statement: RoutedStatement, log: BlockLog, block: Block
   if (reason === "backend_pid" && link !== (block.link ?? primaryLink)) return to("alone");
   if (link === primaryLink) {
     const isLazy = transaction.block.isLazy && transaction.isolation === "read_committed";
-    return to(isLazy && shape !== "portal" && block.isLazyRead(statement) ? "read" : "fix");
+    return to(isLazy && block.isLazyRead(statement) ? "read" : "fix");
   }
-  // Only a block that cannot write can stay on a standby.
-  if (transaction.isolation === "repeatable_read" || analysis.settingChanges.length > 0)
-    return transaction.readOnlyTransaction ? to("fix") : toPrimary();
-  if (shape === "portal") return transaction.readOnlyTransaction ? to("read") : toPrimary();
+  if (hasOneSnapshot(transaction) || analysis.settingChanges.length > 0) return toPrimary();
   const needsNoBlock =
     transaction.block.isLazy && block.link === undefined && log.entries.length === 0;
   return to(needsNoBlock && shape === "whole" && block.isStandby(link) ? "alone" : "read");

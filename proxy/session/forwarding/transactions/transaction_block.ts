@@ -6,7 +6,7 @@
 
 import type { NodeId } from "../../../../core/base/state.ts";
 import type { StatementAnalysis } from "../../../../core/sql/analysis/statement_analysis.ts";
-import { isChained, isPlainEnd } from "../../../../core/sql/analysis/transaction_end.ts";
+import { isPlainEnd } from "../../../../core/sql/analysis/transaction_end.ts";
 import type { TransactionStatus } from "../../../../core/wire/backend.ts";
 import { isAscii } from "../../../../core/wire/encodings.ts";
 import type { BlockLocation } from "../../../routing/client_transaction.ts";
@@ -28,7 +28,7 @@ import { sendAbort, sendSync } from "../internal_queries/internal_sends.ts";
 import type { SessionCore } from "../session_core.ts";
 import { BlockLog } from "./block_log.ts";
 import type { BlockReplayContext, Follower } from "./block_replay.ts";
-import { expectReplayed, mayFollowReplay, sendEnd, sendReplay } from "./block_replay.ts";
+import { expectReplayed, mayFollowReplay, sendReplay, sendRollback } from "./block_replay.ts";
 import { BlockTimers } from "./block_timers.ts";
 import type { BlockUse, Target } from "./block_use.ts";
 import type { LocalParameters } from "./local_parameters.ts";
@@ -68,7 +68,7 @@ type State =
   /** The client's BEGIN has succeeded, and no server has the block. */
   | { readonly name: "declared"; readonly log: BlockLog }
   | Movable
-  /** `log` remains until the statement that fixes the block succeeds, so that it can be retried. */
+  /** Only on the primary. `log` remains until the statement that fixes the block succeeds, so that it can be retried. */
   | { readonly name: "fixed"; readonly log: BlockLog | undefined; readonly link: NodeLink }
   /** No server has the block. `error` is set until the client has received it. */
   | { readonly name: "failed"; readonly log: BlockLog; readonly error: Uint8Array | undefined };
@@ -88,8 +88,6 @@ export class TransactionBlock implements BlockLocation {
   #awaitsExecute = false;
   #isReplayPending = false;
   isMoving = false;
-  /** Whether the current request runs on the primary in a copy of a standby's block. */
-  #hasCopy = false;
 
   constructor(session: TransactionBlockContext) {
     this.#session = session;
@@ -131,15 +129,7 @@ export class TransactionBlock implements BlockLocation {
   /** Undefined unless the block can move. */
   get log(): BlockLog | undefined {
     const state = this.#state;
-    if (state.name === "none" || state.name === "fixed") return undefined;
-    const { portals } = this.#session.names;
-    const hasPortal =
-      portals.hasNamed && portals.values().some((each) => each.name && isUnfinished(each));
-    return hasPortal && state.name === "movable" ? undefined : state.log;
-  }
-
-  get hasLog(): boolean {
-    return this.#state.name === "movable";
+    return state.name === "none" || state.name === "fixed" ? undefined : state.log;
   }
 
   get isMovable(): boolean {
@@ -232,7 +222,6 @@ export class TransactionBlock implements BlockLocation {
         this.#hasUnseenRead = false;
       });
     }
-    if (use === "alone" && this.#needsCopyOn(link)) this.#openCopy(link, follower);
     if (statement === undefined || this.#state.name === "none") this.#trackBegin(statement);
     if (analysis !== undefined && mayTakeSnapshot(analysis)) transaction.recordSnapshot(link.id);
     if (analysis?.settingChanges.length && transaction.isOpen) parameters.onLocalSetting();
@@ -279,16 +268,13 @@ export class TransactionBlock implements BlockLocation {
     if (this.#state.name === "none" && !this.#session.transaction.isOpen) return;
     // In a failed block, the response decides whether it has recovered.
     if (isLast && !link.hasFailed && this.#mayRelease) this.#leave();
-    // A function may have sent a notification, or changed a temporary table.
-    if (this.#hasCopy) sendEnd(this.#session, link, "COMMIT");
-    this.#hasCopy = false;
     // After an error, the next request would run outside the block.
     if (link !== this.link || this.#isReplayPending) this.#session.nodes.blockNext("all");
   }
 
   /** The fast path has sent this server the BEGIN, and then a statement. */
   onFastPathSent(link: NodeLink, isPending: boolean): void {
-    const { primaryLink, nodes, transaction } = this.#session;
+    const { primaryLink, nodes } = this.#session;
     const state = this.#state;
     if (state.name === "declared") {
       this.#state = { name: "movable", log: state.log, link, isReadOnly: link !== primaryLink };
@@ -297,8 +283,7 @@ export class TransactionBlock implements BlockLocation {
         nodes.blockNext("all");
       }
     }
-    const isRead = link !== primaryLink && transaction.isolation === "read_committed";
-    this.#use(link, isRead ? "read" : "fix", true);
+    this.#use(link, link === primaryLink ? "fix" : "read", true);
     this.#awaitsExecute = false;
   }
 
@@ -346,21 +331,6 @@ export class TransactionBlock implements BlockLocation {
     }
     if (!responses.empty) internalQueries.onAwaited();
     return false;
-  }
-
-  /** At READ COMMITTED, a query that leaves its standby needs the block's READ ONLY and local settings. */
-  #needsCopyOn(link: NodeLink): boolean {
-    const { primaryLink, responses, transaction } = this.#session;
-    if (link !== primaryLink || this.link === undefined || this.link === link) return false;
-    return transaction.isolation === "read_committed" && responses.empty && link.isQuiescent;
-  }
-
-  #openCopy(link: NodeLink, follower: Follower): void {
-    const state = this.#state;
-    const log = state.name === "movable" ? state.log : this.#emptyLog();
-    sendReplay(this.#session, link, log, { isReadOnly: true, isFollowed: true });
-    if (follower === "segment") link.joinSegment();
-    this.#hasCopy = true;
   }
 
   /** Within a block, an early Sync has no effect. Always returns false. */
@@ -418,7 +388,7 @@ export class TransactionBlock implements BlockLocation {
     else this.#state = { name: "declared", log };
     this.#awaitsExecute = false;
     this.#session.names.portals.transactionEnded();
-    sendEnd(this.#session, link, "ROLLBACK");
+    sendRollback(this.#session, link);
   }
 
   // ---------------------------------------------------------------- retries
@@ -440,7 +410,7 @@ export class TransactionBlock implements BlockLocation {
   // ---------------------------------------------------------------- responses
 
   onSuccess(analysis: StatementAnalysis, link: NodeLink): void {
-    const { primaryLink, transaction } = this.#session;
+    const { transaction } = this.#session;
     const state = this.#state;
     if (state.name === "none") {
       const begin = this.#begin;
@@ -451,22 +421,11 @@ export class TransactionBlock implements BlockLocation {
     } else if (link !== this.link) return;
     else if (!mayEnd(analysis)) {
       if (state.name === "fixed" && state.log) this.#state = { ...state, log: undefined };
-    } else if (state.name === "fixed" && link === primaryLink) this.stopTimers();
+    } else if (state.name === "fixed") this.stopTimers();
     else if (isPlainEnd(analysis)) {
       link.assumeStatus(IDLE); // its Sync may not have been sent
       this.end();
-    } else if (isChained(analysis.statement)) this.#restartOnStandby(link);
-  }
-
-  /** AND CHAIN keeps the modes, and only a read-only block is fixed to a standby. */
-  #restartOnStandby(link: NodeLink): void {
-    const { router, transaction } = this.#session;
-    const level =
-      transaction.isolation === "repeatable_read" ? "REPEATABLE READ" : "READ COMMITTED";
-    const sql = `BEGIN ISOLATION LEVEL ${level} READ ONLY`;
-    const log = new BlockLog({ sql, analysis: router.analysis(sql) });
-    this.end();
-    this.#state = { name: "movable", log, link, isReadOnly: true };
+    }
   }
 
   /** A server has sent ReadyForQuery. */
@@ -529,13 +488,12 @@ export class TransactionBlock implements BlockLocation {
     this.#isReplayPending = false;
     this.onPrimaryLost();
     if (segment.isOpen) return;
-    this.#hasCopy = false;
     if (isIdle && this.#mayRelease) this.#leave();
     if (!responses.empty) return;
     // A cancel request may have hit a replay or a rollback.
     for (const link of responses.links)
       if (link !== undefined && link !== this.link && link.status !== IDLE)
-        sendEnd(this.#session, link, "ROLLBACK");
+        sendRollback(this.#session, link);
     if (this.isOffline) names.portals.clear();
   }
 
