@@ -176,21 +176,6 @@ export class ClientState implements PooledState {
     return this.connectionOf(node)?.driftAffectsParsing === true;
   }
 
-  /** See `ConnectionFit.beforeStatement`. */
-  beforeStatement(
-    analysis: StatementAnalysis,
-    sql: string,
-    isAlone: boolean,
-    isFastPath: boolean,
-  ): void {
-    this.fit.beforeStatement(analysis, sql, isAlone, isFastPath);
-  }
-
-  /** Defined if that statement would see another client's state on the connection. */
-  refusalOn(connection: ConnectionState): PgpoolError | undefined {
-    return this.mode === "session" ? undefined : this.fit.refusalOn(connection);
-  }
-
   recordStatement(
     node: NodeId,
     label: NodeStatementLabel,

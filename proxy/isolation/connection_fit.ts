@@ -2,8 +2,8 @@
  * Decides which connections can serve one client. A server process keeps three things that no command
  * resets: the custom settings that were ever defined, the variable types of compiled functions, and its ID.
  *
- * A transaction cannot change its connection, and only its first statement is known. If the rest
- * differs from all that the pool has seen, so that the choice proves wrong, the client is refused.
+ * Only the next statement is known. While a block can still move, its connection must suit only that
+ * statement. Otherwise it must suit any that may follow.
  */
 import { PgpoolError } from "../../core/base/errors.ts";
 import type { Log } from "../../core/base/ports.ts";
@@ -13,15 +13,16 @@ import { customSettingUseOf, noCustomSettings } from "../../core/sql/analysis/cu
 import { isBegin } from "../../core/sql/analysis/transaction_end.ts";
 import { returnsPid } from "../../core/sql/rewrite/own_pid.ts";
 import type { SettingName } from "../catalog/code_properties.ts";
+import type { AmbiguousTypes } from "../catalog/compiled_facts.ts";
 import type { SettingFacts } from "../catalog/setting_facts.ts";
 import { usesCatalog } from "../catalog/statement_reach.ts";
 import { customNamesOf, type SessionSettings } from "../server/session_settings.ts";
+import type { StatementText } from "../session/statements/peek_statement.ts";
 import type { NextPath } from "./code/compiled_functions.ts";
-import { pathAfter, pathChangeOf, searchPathOf } from "./code/search_paths.ts";
+import { pathAfter, pathChangeOf, type SearchPath, searchPathOf } from "./code/search_paths.ts";
 import type { ConnectionState } from "./connection_state.ts";
 import type { PoolContext } from "./pool_context.ts";
 import { DefinedSettings } from "./settings/defined_settings.ts";
-import { type Opening, openingOf } from "./settings/setting_forecast.ts";
 
 /** `defines`: the client would define a setting there, which makes it unfit for some others. */
 export type Fit = "good" | "defines" | "unfit";
@@ -58,9 +59,14 @@ export class ConnectionFit {
   /** Empty unless it changes a setting. */
   #nextSql = "";
   #isAlone = false;
-  #isFastPath = false;
-  /** The first statement since the last acquire, other than BEGIN. */
-  #first: StatementAnalysis | undefined;
+  /** Whether its block can still move after it. */
+  #staysMovable = false;
+  /** The search_path that a replay of its block sets. */
+  #blockPath: { readonly path: SearchPath } | undefined;
+  /** If false, only BEGIN has run since the last acquire. */
+  hasRun = false;
+  /** Whether a statement since the last acquire has tied its transaction to the connection. */
+  #isFixed = false;
   /** Statements that may have run code which the model lacks. */
   #unscanned: StatementAnalysis[] | undefined;
   #blockCount = 0;
@@ -78,20 +84,22 @@ export class ConnectionFit {
 
   /**
    * Called before a connection is acquired. `isAlone`: the statement is the only one of its request,
-   * outside a transaction block. `isFastPath`: no later statement of its transaction could be refused.
+   * outside a transaction block. `isMovable`: its block has been able to move so far.
    */
   beforeStatement(
     analysis: StatementAnalysis,
     sql: string,
     isAlone: boolean,
-    isFastPath: boolean,
+    isMovable: boolean,
   ): void {
     const use = customSettingUseOf(analysis, sql);
+    // A waiting statement is announced again, and keeps what `setBlock` has said.
+    if (!isMovable || analysis !== this.#next) this.#staysMovable = isMovable;
+    if (!isMovable) this.#blockPath = undefined;
     this.#next = analysis;
     this.#nextUse = use;
     this.#nextSql = analysis.settingChanges.length > 0 ? sql : "";
     this.#isAlone = isAlone;
-    this.#isFastPath = isFastPath;
     if (use === noCustomSettings) return;
     const { customSettings } = this.#client.pool;
     customSettings.areRead ||= use.readsAny;
@@ -100,9 +108,12 @@ export class ConnectionFit {
       else customSettings.unguarded.add(name);
   }
 
-  /** If false, the last connection was chosen for the statement that waits. */
-  get hasRun(): boolean {
-    return this.#first !== undefined;
+  /** Called once the statement is routed. */
+  setBlock(staysMovable: boolean, log: readonly StatementText[] | undefined): void {
+    this.#staysMovable = staysMovable;
+    const entry = log?.findLast(({ analysis }) => pathChangeOf(analysis));
+    const change = entry && pathChangeOf(entry.analysis);
+    this.#blockPath = change && { path: pathAfter(change, entry.sql) };
   }
 
   get holdsPid(): boolean {
@@ -126,9 +137,13 @@ export class ConnectionFit {
     if (pidHolder !== undefined && pidHolder !== this.#identity) return "unfit";
     const { implicitCode, customSettings, usedPaths } = this.#client.pool;
     const { ambiguousTypes: types } = implicitCode.catalog.migrations;
-    if (types && !compiledFunctions.suits(types, usedPaths, this.#nextPath)) return "unfit";
-    if (this.#rejectsAny(node, definedSettings) && !this.#readsNone(node, definedSettings))
+    if (
+      types &&
+      this.#needsTypes(node, types) &&
+      !compiledFunctions.suits(types, usedPaths, this.#nextPath)
+    )
       return "unfit";
+    if (this.#rejectsAny(node, definedSettings)) return "unfit";
     for (const name of customSettings.defined.names)
       if (!definedSettings.has(name) && this.#isUnguarded(node, name) && this.#accepts(node, name))
         return "defines";
@@ -140,26 +155,51 @@ export class ConnectionFit {
     return this.#rejectsAny(node, this.#client.pool.customSettings.defined);
   }
 
-  /** Whether the choice should wait for the statement after BEGIN. */
-  awaitsFirstStatement(node: NodeId): boolean {
-    if (this.#client.pool.implicitCode.catalog.migrations.ambiguousTypes !== undefined) return true;
-    return this.#blockCount < NEW_CLIENT_BLOCKS && this.needsUndefinedSetting(node);
+  /** Whether a block should start on any connection, and move if a statement needs another. */
+  defersChoice(node: NodeId): boolean {
+    const { customSettings, implicitCode } = this.#client.pool;
+    if (implicitCode.catalog.migrations.ambiguousTypes !== undefined) return true;
+    return this.#blockCount < NEW_CLIENT_BLOCKS && this.#lacksAny(node, customSettings.defined);
   }
 
-  #rejectsAny(node: NodeId, { names }: DefinedSettings): boolean {
+  /** Whether some statement could tell that one of these is not the client's own. */
+  #lacksAny(node: NodeId, { names }: DefinedSettings): boolean {
     for (const name of names)
-      if (!this.#accepts(node, name) && this.#isUnguarded(node, name)) return true;
+      if (!this.#hasDefined(name) && this.#isUnguarded(node, name)) return true;
     return false;
   }
 
-  /** Whether the whole transaction is known, and cannot read any of these that the client lacks. */
-  #readsNone(node: NodeId, { names }: DefinedSettings): boolean {
+  #rejectsAny(node: NodeId, { names }: DefinedSettings): boolean {
+    for (const name of names) {
+      if (this.#accepts(node, name) || !this.#isUnguarded(node, name)) continue;
+      if (this.#nextReads(node, name) || !this.#servesOnlyNext(node)) return true;
+    }
+    return false;
+  }
+
+  /** Whether no later statement depends on the connection, and the model shows all that the next one reads. */
+  #servesOnlyNext(node: NodeId): boolean {
+    const { implicitCode } = this.#client.pool;
     const whole = this.wholeTransaction;
-    if (whole === undefined || this.#nextUse.unguarded.length > 0) return false;
-    if (!this.#client.pool.implicitCode.isKnownStateless(node, whole)) return false;
-    for (const name of names)
-      if (!this.#hasDefined(name) && this.#nextReads(node, name)) return false;
-    return true;
+    if (this.#next !== undefined && this.#nextUse.unguarded.length > 0) return false;
+    if (whole !== undefined) return implicitCode.isKnownStateless(node, whole);
+    return this.#staysMovable && this.defersChoice(node) && !this.#mayRunUnscanned(node);
+  }
+
+  #mayRunUnscanned(node: NodeId): boolean {
+    const { isolation, changes } = this.#client.pool.implicitCode.catalog.sourceOn(node);
+    if (this.#next === undefined || (isolation !== undefined && changes === "none")) return false;
+    return this.#next.readTables.length + this.#next.userFunctions.length > 0;
+  }
+
+  /** A statement that sets the path is followed by calls, so it saves them a move. */
+  #needsTypes(node: NodeId, types: AmbiguousTypes): boolean {
+    const next = this.#next;
+    if (!this.#staysMovable || this.#mayRunUnscanned(node)) return true;
+    if (next === undefined) return false;
+    const change = pathChangeOf(next);
+    if (change !== undefined) return pathAfter(change, this.#nextSql) !== undefined;
+    return types.mayReach(this.#client.pool.implicitCode.catalog.sourceOn(node).model, next);
   }
 
   /** Whether the client has defined the setting, or will do so before it reads it. */
@@ -169,11 +209,7 @@ export class ConnectionFit {
     if (next === undefined || this.#nextReads(node, name)) return false;
     if (this.#nextUse.defined.includes(name)) return true;
     const byCode = this.#factsOn(node)?.definedBy(next);
-    if (byCode?.includes(name) || byCode?.includes(undefined)) return true;
-    const opening = this.#nextOpening;
-    return (
-      opening !== undefined && this.#client.pool.customSettings.forecast.definesFirst(opening, name)
-    );
+    return byCode !== undefined && (byCode.includes(name) || byCode.includes(undefined));
   }
 
   #hasDefined(name: SettingName): boolean {
@@ -186,14 +222,6 @@ export class ConnectionFit {
     if (this.#nextUse.definedFirst.includes(name)) return false;
     if (this.#nextUse.unguarded.includes(name)) return true;
     return this.#next !== undefined && this.#factsOn(node)?.isReadBy(this.#next, name) === true;
-  }
-
-  /** Undefined if the forecast does not apply. */
-  get #nextOpening(): Opening | undefined {
-    const next = this.#next;
-    if (next === undefined || this.#isFastPath || this.#readsAll) return undefined;
-    if (this.#blockCount >= NEW_CLIENT_BLOCKS || isBegin(next.statement)) return undefined;
-    return this.#isAlone ? undefined : openingOf(next);
   }
 
   /** Whether any SQL or stored code may tell that the setting is defined. */
@@ -213,29 +241,28 @@ export class ConnectionFit {
   get #nextPath(): NextPath {
     const next = this.#next;
     const change = next && pathChangeOf(next);
-    const path = change ? pathAfter(change, this.#nextSql) : searchPathOf(this.#client.settings);
+    const { path: current } = this.#blockPath ?? { path: searchPathOf(this.#client.settings) };
+    const path = change ? pathAfter(change, this.#nextSql) : current;
     const isBlind = next === undefined || path === undefined || hidesPath(next);
-    return { path, isBlind, isWhole: this.wholeTransaction !== undefined };
+    return { path, isBlind, isLast: this.#staysMovable || this.wholeTransaction !== undefined };
   }
 
-  // ---------------------------------------------------------------- refusing
+  // ---------------------------------------------------------------- conflicts
 
   /** The error for the next statement, if it would see another client's state on the acquired connection. */
-  refusalOn(connection: ConnectionState): PgpoolError | undefined {
-    const { backend, compiledFunctions, definedSettings, expectedOpening: opening } = connection;
-    const { pool } = this.#client;
+  conflictOn(connection: ConnectionState): PgpoolError | undefined {
+    const { backend, compiledFunctions, definedSettings, hasForeignSettings } = connection;
     const next = this.#next;
     if (next === undefined) return undefined;
-    if (compiledFunctions.conflictsWith(pool, backend.node, next))
-      return new UnfitConnection("A function there was compiled for another search_path.");
+    if (compiledFunctions.conflictsWith(this.#client.pool, backend.node, next, this.#blockPath))
+      return new StateConflict("A function there was compiled for another search_path.");
     for (const name of definedSettings.names) {
       if (this.#hasDefined(name)) continue;
-      // Code that a migration has added since the acquire must not disconnect pinned clients.
+      // Code that a migration has added since the acquire must not fail a pinned client for good.
       const isInSql = name !== undefined && this.#nextUse.unguarded.includes(name);
-      if ((opening === undefined && !isInSql) || !this.#nextReads(backend.node, name)) continue;
-      if (opening !== undefined) pool.customSettings.forecast.onReadUndefined(opening, name);
+      if (!(hasForeignSettings || isInSql) || !this.#nextReads(backend.node, name)) continue;
       const setting = name === undefined ? "a custom setting" : `"${name}"`;
-      return new UnfitConnection(
+      return new StateConflict(
         `The statement may read ${setting}, which another client has defined there.`,
       );
     }
@@ -246,39 +273,29 @@ export class ConnectionFit {
 
   onAcquire(connection: ConnectionState): void {
     const { settings, pool } = this.#client;
-    this.#first = undefined;
+    this.hasRun = this.#isFixed = false;
     this.#defined.addSettings(settings);
     for (const name of this.#defined.names) pool.customSettings.defined.add(name);
     connection.compiledFunctions.onAcquire(searchPathOf(settings));
-    connection.expectedOpening = this.#expectationFor(connection);
-  }
-
-  /** Defined if the connection has a setting that the client must not read yet. */
-  #expectationFor({ backend, definedSettings }: ConnectionState): Opening | undefined {
-    for (const name of definedSettings.names)
-      if (!this.#hasDefined(name) && this.#isUnguarded(backend.node, name))
-        return this.#nextOpening ?? "";
-    return undefined;
+    connection.hasForeignSettings = this.#lacksAny(
+      connection.backend.node,
+      connection.definedSettings,
+    );
   }
 
   /** Called when a statement is sent for execution. */
   record(connection: ConnectionState, analysis: StatementAnalysis, sql: string): void {
     const { pool } = this.#client;
     const { node } = connection.backend;
-    const { defined, definedFirst, unguarded } = customSettingUseOf(analysis, sql);
-    const isFirst = this.#first === undefined;
+    const setBy = this.#isFixed ? "late" : this.#staysMovable ? undefined : "early";
     // A deferred BEGIN is sent when the statement after it is already waiting.
+    const isOnlyBegin = isBegin(analysis.statement) && !analysis.multiStatement;
     if (isBegin(analysis.statement)) this.#blockCount++;
-    else this.#first ??= this.#next ?? analysis;
-    if (this.#first !== undefined || this.#next === analysis) this.#next = undefined;
-    connection.compiledFunctions.onStatement(pool, node, analysis, sql, isFirst);
-    for (const name of pool.customSettings.defined.names) {
-      if (this.#first === undefined || this.#hasDefined(name) || definedFirst.includes(name))
-        continue;
-      if (unguarded.includes(name) || this.#factsOn(node)?.isReadBy(analysis, name))
-        pool.customSettings.forecast.onReadUndefined(openingOf(this.#first), name);
-    }
-    for (const name of defined) this.#define(connection, name);
+    this.hasRun ||= !isOnlyBegin;
+    this.#isFixed ||= !isOnlyBegin && !this.#staysMovable;
+    if (this.hasRun || this.#next === analysis) this.#next = undefined;
+    connection.compiledFunctions.onStatement(pool, node, analysis, sql, setBy);
+    for (const name of customSettingUseOf(analysis, sql).defined) this.#define(connection, name);
     if (!usesCatalog(analysis)) return;
     if (
       analysis.userFunctions.some(isBackendPid) &&
@@ -309,34 +326,30 @@ export class ConnectionFit {
 
   #define({ backend, definedSettings }: ConnectionState, name: SettingName): void {
     const { customSettings, engine } = this.#client.pool;
-    const { defined, forecast } = customSettings;
     const isNew = !this.#defined.has(name) && !customSettings.predefined.includes(name);
-    if (this.#first !== undefined && isNew) {
-      forecast.onDefined(openingOf(this.#first), name);
-      const isUsedUp = !definedSettings.has(name) && this.#isUnguarded(backend.node, name);
-      if (isUsedUp && customSettings.onConnectionUsedUp(engine.steadyClock())) this.#logChurn(name);
-    }
+    const isUsedUp = isNew && !definedSettings.has(name) && this.#isUnguarded(backend.node, name);
+    if (isUsedUp && customSettings.onConnectionUsedUp(engine.steadyClock())) this.#logChurn(name);
     this.#defined.add(name);
     definedSettings.add(name);
-    defined.add(name);
+    customSettings.defined.add(name);
   }
 
   #logChurn(name = "app.name"): void {
     this.#client.host.log.write("LOG", "custom settings cause many new server connections", {
       detail: `New clients need a connection on which "${name}" is undefined, and then define it.`,
-      hint: `Make it in the first statement of a transaction, or read it as nullif(current_setting('${name}', true), '').`,
+      hint: `Make it before the transaction's first write, or read it as nullif(current_setting('${name}', true), '').`,
     });
   }
 }
 
-class UnfitConnection extends PgpoolError {
+class StateConflict extends PgpoolError {
   override readonly sqlstate = "40001";
-  override readonly severity = "FATAL";
+  override readonly severity = "ERROR";
 
   constructor(detail: string) {
-    super("terminating connection because its server connection has another client's state", {
+    super("the server connection of this transaction has another client's state", {
       detail,
-      hint: "Connect again and repeat the transaction. If this persists, check that the server accepts new connections.",
+      hint: "Repeat the transaction. If this persists, connect again, and check that the server accepts new connections.",
     });
   }
 }

@@ -75,10 +75,10 @@ export class ConnectionSetup {
     return this.#client.fit.needsUndefinedSetting(this.#node);
   }
 
-  /** Whether the choice of a connection should wait for the statement after BEGIN. */
-  get awaitsFirstStatement(): boolean {
+  /** Whether a block should start on any connection, and move if a statement needs another. */
+  get defersChoice(): boolean {
     const { mode, fit } = this.#client;
-    return mode === "transaction" && fit.awaitsFirstStatement(this.#node);
+    return mode === "transaction" && fit.defersChoice(this.#node);
   }
 
   /** Whether the acquired connection lacks the choice or setup that this statement needs. */

@@ -44,7 +44,6 @@ import {
   parseNamedState,
 } from "./settings/named_changes.ts";
 import { PipelinedSetup } from "./settings/pipelined_setup.ts";
-import type { Opening } from "./settings/setting_forecast.ts";
 import { SettingsCache } from "./settings/settings_cache.ts";
 
 /** Older servers report a parameter as soon as it changes, which `DeferredReports` would delay. */
@@ -74,8 +73,8 @@ export class ConnectionState {
   readonly codeUse = new CodeUse();
   readonly compiledFunctions = new CompiledFunctions();
   readonly definedSettings = new DefinedSettings();
-  /** Set if the current client must not read some of those yet. Empty if no forecast said that it would not. */
-  expectedOpening: Opening | undefined;
+  /** Whether its client got it although some statement could read one of those that the client lacks. */
+  hasForeignSettings = false;
   /** The client that has selected the real process ID. It may signal that process at any time. */
   pidHolder: object | undefined;
   readonly ddl: DdlTracker;

@@ -24,6 +24,8 @@ export interface BlockLocation {
   readonly node: NodeId | undefined;
   /** Whether it could be rolled back now, and replayed on any server. */
   readonly isMovable: boolean;
+  /** Like `isMovable`, but also true if it could only change its connection to the primary. */
+  readonly isReplayable?: boolean;
   /** Whether it can move, and stays so after a read on the primary (`lazy_transactions`). */
   readonly isLazy: boolean;
   /** Whether it has begun to move for a statement that is not sent yet. */

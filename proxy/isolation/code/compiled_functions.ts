@@ -23,8 +23,8 @@ export type NextPath = {
   readonly path: SearchPath;
   /** The first statement, or the value that it sets, is not known yet. */
   readonly isBlind: boolean;
-  /** No other statement follows. */
-  readonly isWhole: boolean;
+  /** No later statement depends on the connection. */
+  readonly isLast: boolean;
 };
 
 export class CompiledFunctions {
@@ -53,11 +53,11 @@ export class CompiledFunctions {
   }
 
   /** Whether the next transaction would compile the same types. */
-  suits(types: AmbiguousTypes, used: UsedPaths, { path, isBlind, isWhole }: NextPath): boolean {
+  suits(types: AmbiguousTypes, used: UsedPaths, { path, isBlind, isLast }: NextPath): boolean {
     const first = this.#firstCall;
     if ((this.#knownTypes ?? types) !== types) return false;
     if (first === undefined) return true;
-    if (!isWhole && !used.late.haveTypesOf(types, first.path)) return false;
+    if (!isLast && !used.late.haveTypesOf(types, first.path)) return false;
     if (isBlind && !used.early.haveTypesOf(types, first.path)) return false;
     return haveSameTypes(types, first.path, path ?? first.path);
   }
@@ -68,26 +68,34 @@ export class CompiledFunctions {
     this.#setBy = undefined;
   }
 
-  /** Called before a statement is sent. If true, it must be refused, and later choices will avoid that. */
-  conflictsWith(pool: Pool, node: NodeId, analysis: StatementAnalysis): boolean {
+  /**
+   * Called before a statement is sent. If true, it must fail, and later choices will avoid that.
+   * `replayed` is the path that its block is about to set here.
+   */
+  conflictsWith(
+    pool: Pool,
+    node: NodeId,
+    analysis: StatementAnalysis,
+    replayed: { readonly path: SearchPath } | undefined,
+  ): boolean {
+    const path = replayed ? replayed.path : this.#path;
     const { catalog } = pool.implicitCode;
     const types = catalog.migrations.ambiguousTypes;
     if (types === undefined || !this.#isInherited) return false;
     // A statement that sets the path has had its connection chosen for it.
-    if (haveSameTypes(types, this.#firstCall?.path, this.#path) || pathChangeOf(analysis))
-      return false;
+    if (haveSameTypes(types, this.#firstCall?.path, path) || pathChangeOf(analysis)) return false;
     if (!types.mayReach(catalog.sourceOn(node).model, analysis)) return false;
     this.#recordPath(pool);
     return true;
   }
 
-  /** `isFirst`: no statement but BEGIN has run since the acquire. */
+  /** `setBy` is undefined if the block can still move after the statement. */
   onStatement(
     pool: Pool,
     node: NodeId,
     analysis: StatementAnalysis,
     sql: string,
-    isFirst: boolean,
+    setBy: keyof UsedPaths | undefined,
   ): void {
     const { implicitCode } = pool;
     const { catalog } = implicitCode;
@@ -98,7 +106,7 @@ export class CompiledFunctions {
     const change = pathChangeOf(analysis);
     if (change !== undefined) {
       this.#path = pathAfter(change, sql);
-      this.#setBy = isFirst ? "early" : "late";
+      this.#setBy = setBy;
     }
     if (!types.mayReach(catalog.sourceOn(node).model, analysis)) return;
     this.#firstCall ??= { path: this.#path };

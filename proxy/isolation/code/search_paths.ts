@@ -34,7 +34,7 @@ export const haveSameTypes = (types: AmbiguousTypes, a: SearchPath, b: SearchPat
 
 /** The paths with which a pool's clients have called functions, after setting them in that transaction. */
 export class UsedPaths {
-  /** Set by the first statement. They matter if a connection is chosen before its value is known. */
+  /** Set by the statement that fixed its block. They matter if a connection is chosen before its value is known. */
   readonly early = new PathSet();
   /** Set by a later one. Any transaction block may do so again. */
   readonly late = new PathSet();

@@ -6,7 +6,6 @@ import { queryRows } from "../../server/backend_query.ts";
 import { QUERY_TIMEOUT_MS, rowUnlessRefused } from "../../server/internal_query.ts";
 import { literal, SET_READ_COMMITTED } from "../../server/internal_sql.ts";
 import { DefinedSettings } from "./defined_settings.ts";
-import { SettingForecast } from "./setting_forecast.ts";
 
 /** A pool defines a setting on some connections anyway, as it grows and replaces old ones. */
 const REPORTED_PER_MINUTE = 100;
@@ -18,7 +17,6 @@ export class CustomSettingUsage {
   readonly unguarded = new DefinedSettings();
   /** Those that any client has defined, also through stored code. */
   readonly defined = new DefinedSettings();
-  readonly forecast = new SettingForecast();
   /** Those that a new connection has anyway, as after ALTER DATABASE … SET. */
   predefined: readonly SettingName[] = [];
   #usedUpCount = 0;

@@ -13,6 +13,7 @@ import type { Role } from "../../server/login_identity.ts";
 import type { InternalQueryWaits } from "../../stats/internal_query_waits.ts";
 import type { OwnPid } from "../protocol/own_pid.ts";
 import type { ByteSink, NodeLink } from "../protocol/pending_response.ts";
+import type { StatementText } from "../statements/peek_statement.ts";
 import type { StatementPolicies } from "../statements/statement_policies.ts";
 import type { StatementSharing } from "../statements/statement_sharing.ts";
 import type { ChunkCount } from "./other_sessions.ts";
@@ -134,6 +135,17 @@ export interface PooledConnections {
    * responses must complete first.
    */
   beforeStatement(analysis: StatementAnalysis, sql: string, isAlone: boolean): "wait" | undefined;
+  /**
+   * Completes `beforeStatement` once the statement is routed. `staysMovable`: its block can still
+   * change its connection afterwards. `log`: what the block would replay there.
+   */
+  setBlock?(staysMovable: boolean, log: readonly StatementText[] | undefined): void;
+  /** False if the statement should get another connection than the one that the client has. */
+  isSuitable?(link: NodeLink): boolean;
+  /** The error for the statement, if it would see another client's state on the acquired connection. */
+  conflictOn?(link: NodeLink): PgpoolError | undefined;
+  /** Whether a block may start on an unsuitable connection, so that it must stay replayable while it reads. */
+  defersChoice?(link: NodeLink): boolean;
   /** Discards the client's currval() and lastval() state. */
   discardSequenceValues?(): void;
   /** Whether the statement runs only on a connection that the client keeps until it disconnects. */

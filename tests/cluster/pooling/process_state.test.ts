@@ -10,6 +10,7 @@ import {
   RawClient,
   Scope,
 } from "../harness/harness.ts";
+import { bind, execute, parse, sync } from "../harness/messages.ts";
 import { gatherResult } from "../harness/raw_client.ts";
 
 let scope: Scope;
@@ -124,24 +125,116 @@ describe("a custom setting that the client never made is undefined", () => {
     }
   });
 
-  test("a transaction that breaks the pattern of its first statement is refused once", async () => {
+  const lookup = "SELECT count(*) FROM audit";
+  const signIn = "SELECT set_config('app.author', 'ann', true)";
+  const unnamed = (sql: string) => [parse("", sql), bind(""), execute()];
+  const query = (sql: string) => frame("Q", cString(sql));
+  /** The writes that send the statements. Each is a list of requests. */
+  const protocols = {
+    simple: (statements: string[]) => statements.map((sql) => [[query(sql)]]),
+    extended: (statements: string[]) => statements.map((sql) => [[...unnamed(sql), sync]]),
+    "separate Parse": (statements: string[]) =>
+      statements.flatMap((sql, at) => [
+        [[parse(`s${at}`, sql), sync]],
+        [[bind(`s${at}`), execute(), sync]],
+      ]),
+    pipeline: (statements: string[]) => [statements.map((sql) => [query(sql)])],
+    "one segment": (statements: string[]) => [[[...statements.flatMap(unnamed), sync]]],
+  };
+
+  /** The last error, or else the last row. */
+  async function outcomeIn(protocol: keyof typeof protocols, client: RawClient, sql: string[]) {
+    let outcome: (string | null | undefined)[] = [];
+    for (const requests of protocols[protocol](sql)) {
+      client.send(...requests.flat());
+      for (const _ of requests) {
+        const { errors, rows } = gatherResult(await client.until("Z"));
+        if (errors[0] !== undefined) return [errors[0].C];
+        outcome = rows.at(-1) ?? outcome;
+      }
+    }
+    return outcome;
+  }
+
+  test.each(Object.keys(protocols) as (keyof typeof protocols)[])(
+    "transactions that begin alike and then differ get their own values on few connections: %s",
+    async (protocol) => {
+      const { session, scanned } = await databaseWith(schema);
+      await scanned();
+      const last = `${write}, inet_client_port()`;
+      const ports = new Set();
+      for (let round = 0; round < 8; round++)
+        for (const [expected, ...statements] of [
+          ["ann", lookup, signIn, last],
+          ["ann", lookup, "SET LOCAL app.tenant = 1", "SAVEPOINT s", lookup, signIn, last],
+          [null, lookup, last],
+          ["ann", lookup, "SELECT author()", signIn, last],
+          [null, lookup, "SAVEPOINT s", "SET LOCAL work_mem = '5MB'", lookup, last],
+          [null, lookup, "COMMIT", last],
+        ] as [string | null, ...string[]][]) {
+          const block = ["BEGIN", ...statements, "COMMIT"];
+          const [author, port] = await session((client) => outcomeIn(protocol, client, block));
+          expect([statements, author]).toEqual([statements, expected]);
+          ports.add(port);
+        }
+      // A call of a volatile function fixes its block, which then uses up a connection.
+      expect(ports.size).toBeLessThan(8 + 8);
+    },
+  );
+
+  test("new clients that query first and then make it need no new connections", async () => {
+    const { run, scanned } = await databaseWith(schema);
+    await scanned();
+    const port = "SELECT inet_client_port()";
+    const ports = new Set();
+    for (let n = 0; n < 60; n++) {
+      const rest = n % 10 === 1 ? [] : [signIn, "SET LOCAL app.tenant = 1"];
+      ports.add(await run("BEGIN", lookup, ...rest, write, port, "COMMIT"));
+    }
+    expect(ports.size).toBeLessThan(10);
+  });
+
+  test("a block that changes its connection keeps its settings and savepoints", async () => {
     const { run, session, scanned } = await databaseWith(schema);
     await scanned();
-    const opening = ["BEGIN", "SET LOCAL app.tenant = 1"];
-    const anonymous = () =>
-      session(async (client) => {
-        client.send(...[...opening, write].map((sql) => frame("Q", cString(sql))));
-        const { errors, rows } = gatherResult(await client.until("D", "E"));
-        return errors[0]?.C ?? rows[0]?.[0];
-      });
-    const outcomes = [];
-    for (let round = 0; round < 3; round++) {
-      for (let n = 0; n < 8; n++)
-        await run(...opening, "SET LOCAL app.author = 'ann'", write, "COMMIT");
-      outcomes.push(await anonymous());
-    }
-    expect(outcomes.filter((each) => each !== "40001" && each !== null)).toEqual([]);
-    expect(outcomes.filter((each) => each === null).length).toBeGreaterThan(1);
+    await run("BEGIN", signIn, "COMMIT");
+    await session(async (client) => {
+      const local = "SET LOCAL work_mem = '5MB'";
+      await outcomeOf(client, ["BEGIN", lookup, local, "SAVEPOINT s", "SET LOCAL work_mem = 99"]);
+      expect(await outcomeOf(client, ["SELECT 1 / 0"])).toBe("22012");
+      expect(await outcomeOf(client, [write])).toBe("25P02");
+      expect(await outcomeOf(client, ["ROLLBACK TO s", write])).toBeNull();
+      expect(await outcomeOf(client, ["ROLLBACK TO s", "SHOW work_mem", "COMMIT"])).toBe("5MB");
+      expect(await outcomeOf(client, [lookup])).toBe("0");
+    });
+  });
+
+  test("a block does not leave its connection after a read that has written", async () => {
+    const { run, session, scanned, direct } = await databaseWith(`${schema};
+      CREATE TABLE visits (); CREATE VIEW page AS SELECT 1 AS id;
+      CREATE FUNCTION visit() RETURNS int LANGUAGE sql AS 'INSERT INTO visits DEFAULT VALUES RETURNING 1'`);
+    await scanned();
+    await run("BEGIN", signIn, "COMMIT");
+    await session(async (client) => {
+      await outcomeOf(client, ["BEGIN", lookup]);
+      await direct("CREATE OR REPLACE VIEW page AS SELECT visit() AS id");
+      await client.rows("SELECT * FROM page");
+      expect(await outcomeOf(client, ["DELETE FROM visits WHERE false", "COMMIT"])).toBeUndefined();
+    });
+    expect(await direct("SELECT count(*) FROM visits")).toEqual([{ count: "1" }]);
+  });
+
+  test("a conflict after a write fails the statement, and the session continues", async () => {
+    const { run, session, scanned } = await databaseWith("CREATE TABLE audit (author text)");
+    await scanned();
+    await run("BEGIN", signIn, "COMMIT");
+    await session(async (client) => {
+      // Nothing has read the setting so far.
+      const block = ["BEGIN", write, "SELECT current_setting('app.author', true)"];
+      expect(["40001", null]).toContain((await outcomeOf(client, block)) as string | null);
+      await client.rows("ROLLBACK");
+      expect(await outcomeOf(client, [...block, "COMMIT"])).toBeNull();
+    });
   });
 
   test("new clients that make it before they read it share a connection", async () => {
@@ -192,6 +285,8 @@ describe("a custom setting that the client never made is undefined", () => {
         job.send(frame("Q", cString(write)));
         const { errors, rows } = gatherResult(await job.until("D", "E"));
         expect(["40001", null]).toContain(errors[0]?.C ?? rows[0]?.[0] ?? null);
+        await job.until("Z");
+        expect(await outcomeOf(job, ["SELECT 1"])).toBe("1");
         expect(await outcomeOf(web, [write])).toBe("");
       }),
     );
@@ -297,27 +392,34 @@ describe("a function that tenants share has the caller's types", () => {
     });
   });
 
-  test("if search_path changes late, a transaction is refused only once", async () => {
+  /** The outcomes of blocks that begin with `first`, and then switch to another tenant. */
+  async function switchesAfter(first: string) {
     const tenants = Object.entries(prices).slice(0, 2);
-    const { run, session } = await databaseWith(`${tenants.map(tenantSql).join(";")}; ${price}`);
-    const late = (name: string) =>
-      session(async (client) => {
-        await outcomeOf(client, ["SET search_path = a, public", "BEGIN", "SELECT 1"]);
-        await client.extended("SELECT set_config('search_path', $1, true)", [`${name}, public`]);
-        client.send(frame("Q", cString("SELECT price(); COMMIT")));
-        const { errors, rows } = gatherResult(await client.until("D", "E"));
-        return errors[0]?.C ?? rows[0]?.[0];
-      });
+    const { run, session, scanned } = await databaseWith(
+      `${tenants.map(tenantSql).join(";")}; ${price}`,
+    );
+    await scanned();
     const outcomes = [];
     for (let n = 0; n < 4; n++) {
       expect(await run("SET search_path = a, public", "SELECT price()")).toBe(prices.a);
-      outcomes.push(await late("b"));
+      const outcome = await session(async (client) => {
+        await outcomeOf(client, ["SET search_path = a, public", "BEGIN", first]);
+        await client.extended("SELECT set_config('search_path', $1, true)", ["b, public"]);
+        return outcomeOf(client, ["SELECT price()", "COMMIT"]);
+      });
+      outcomes.push(outcome);
     }
-    expect(outcomes).toEqual([
+    return outcomes;
+  }
+
+  test("if search_path changes after a read", async () => {
+    expect(await switchesAfter("SELECT * FROM items")).toEqual(Array(4).fill(prices.b));
+  });
+
+  test("if search_path changes after a write, only the first such call can fail", async () => {
+    expect(await switchesAfter("DELETE FROM items WHERE false")).toEqual([
       expect.stringMatching(/^(40001|15.4)$/),
-      prices.b,
-      prices.b,
-      prices.b,
+      ...Array(3).fill(prices.b),
     ]);
   });
 

@@ -1,4 +1,5 @@
 /** Chooses the idle connection for a borrower. */
+import type { Fit } from "../../../isolation/connection_setup.ts";
 import type { SessionSettings } from "../../../server/session_settings.ts";
 import type { Requester, ServerConnection } from "./server_connection.ts";
 
@@ -18,10 +19,11 @@ export interface Chooser extends Requester {
 const NEEDED_MS = 1000;
 
 /** With an infinite `now`, no connection is kept for others. */
-export function suits(server: ServerConnection, borrower: Chooser, now: number): boolean {
-  const fit = server.fitFor(borrower);
-  return fit === "good" || (fit === "defines" && now - server.neededAt >= NEEDED_MS);
-}
+export const suits = (server: ServerConnection, borrower: Chooser, now: number): boolean =>
+  isAcceptable(server.fitFor(borrower), server, now);
+
+export const isAcceptable = (fit: Fit, { neededAt }: ServerConnection, now: number): boolean =>
+  fit === "good" || (fit === "defines" && now - neededAt >= NEEDED_MS);
 
 /** The index of the best connection that fits well; -1 if none. */
 export function bestIndex(idle: readonly ServerConnection[], borrower: Chooser): number {

@@ -11,12 +11,12 @@ import { standbyView } from "../../../../core/failover/servers/standby_target.ts
 import type { StatementAnalysis } from "../../../../core/sql/analysis/analyze.ts";
 import type { StartupRequest } from "../../../auth/startup.ts";
 import type { ClientConnections, ClientState } from "../../../isolation/client_state.ts";
-import type { ConnectionState } from "../../../isolation/connection_state.ts";
 import type { PoolLoad, PoolLoads } from "../../../routing/adaptive_balance.ts";
 import type { Backend } from "../../../server/backend.ts";
 import type { PooledConnections } from "../../../session/handler/ports.ts";
 import { IDLE, type NodeLink } from "../../../session/protocol/pending_response.ts";
 import type { Session } from "../../../session/session.ts";
+import type { StatementText } from "../../../session/statements/peek_statement.ts";
 import { BackendSet } from "../../backend_set.ts";
 import type { ServerConnection } from "../connections/server_connection.ts";
 import { Listener } from "../listen/listener.ts";
@@ -239,7 +239,8 @@ export class ClientLeases
   }
 
   beforeStatement(analysis: StatementAnalysis, sql: string, isAlone: boolean): "wait" | undefined {
-    this.state.beforeStatement(analysis, sql, isAlone, false);
+    const { isReplayable = false } = this.host.session.router.transaction.block;
+    this.state.fit.beforeStatement(analysis, sql, isAlone, isReplayable);
     for (const lease of this.#leases) {
       if (lease?.server === undefined || lease.isBusy) continue;
       const { state: connection } = lease.server;
@@ -247,7 +248,6 @@ export class ClientLeases
       const link = lease.setup.mustAcquireAgain(connection, analysis) && this.#idleLinkOf(lease);
       if (link && link.queue.size > 0) return "wait";
       if (link) this.inspectNow();
-      else if (this.#refuses(lease, connection)) return "wait";
     }
     // A connection that is still acquired may hold the client's own sequence state.
     const primary = this.#leases[this.host.session.primaryLink.id];
@@ -256,13 +256,19 @@ export class ClientLeases
     return undefined;
   }
 
-  #refuses(lease: Lease, connection: ConnectionState): boolean {
-    const error = this.state.refusalOn(connection);
-    if (error === undefined) return false;
-    // The pool may be unable to replace the connection.
-    if (this.#idleLinkOf(lease)?.queue.size === 0) this.inspectNow();
-    this.host.terminate(error);
-    return true;
+  setBlock(staysMovable: boolean, log: readonly StatementText[] | undefined): void {
+    this.state.fit.setBlock(staysMovable, log);
+  }
+
+  isSuitable({ id }: NodeLink): boolean {
+    return this.#leases[id]?.isSuitable !== false;
+  }
+
+  conflictOn({ id }: NodeLink): PgpoolError | undefined {
+    const lease = this.#leases[id];
+    if (this.mode === "session" || lease?.connection === undefined || lease.isBusy)
+      return undefined;
+    return this.state.fit.conflictOn(lease.connection);
   }
 
   /** Defined if the connection can be released once its pending responses have arrived. */
@@ -287,8 +293,12 @@ export class ClientLeases
     return this.mode !== "statement" && this.listener?.isShared !== true;
   }
 
-  needsFirstStatement({ id }: NodeLink): boolean {
-    return this.isStalled(id) || this.#leases[id]?.setup.awaitsFirstStatement === true;
+  needsFirstStatement(link: NodeLink): boolean {
+    return this.isStalled(link.id) || this.defersChoice(link);
+  }
+
+  defersChoice({ id }: NodeLink): boolean {
+    return this.#leases[id]?.setup.defersChoice === true;
   }
 
   isStalled(node: NodeId): boolean {
@@ -329,7 +339,7 @@ export class ClientLeases
       const { server } = lease;
       if (server !== undefined && session.primaryLink.id === lease.node)
         this.state.sendChangedParameters(session, server.state);
-      // Only the general path can refuse a statement on a connection that was the last resort.
+      // Only the general path can fail a statement on a connection that was the last resort.
       const isFit =
         lease.pool.openFailures.refusal === undefined || server?.fitFor(lease) !== "unfit";
       if (server !== undefined && isFit && session.connectionAcquired(lease)) return;

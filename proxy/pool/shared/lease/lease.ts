@@ -33,6 +33,7 @@ import { flushMessage } from "../../../session/protocol/internal_messages.ts";
 import { cancelled } from "../../../session/protocol/messages.ts";
 import { type Conn, type ConnHandler, noopHandler } from "../../../transport/conn.ts";
 import type { Borrower } from "../borrower.ts";
+import { isAcceptable } from "../connections/connection_choice.ts";
 import type { ServerConnection } from "../connections/server_connection.ts";
 import type { ServerPool } from "../server_pool.ts";
 import { Affinity } from "./affinity.ts";
@@ -165,11 +166,24 @@ export class Lease implements Conn, Borrower, ConnHandler, ClientLease, SetupObs
   }
 
   beforeStatement(analysis: StatementAnalysis, sql: string, isAlone: boolean): void {
-    this.#owner.state.beforeStatement(analysis, sql, isAlone, true);
+    this.#owner.state.fit.beforeStatement(analysis, sql, isAlone, false);
   }
 
   fitOf(connection: ConnectionState): Fit {
     return this.setup.fitOf(connection);
+  }
+
+  /** Whether the next statement should run on the acquired connection. */
+  get isSuitable(): boolean {
+    const { server, setup } = this;
+    if (server === undefined || this.isBusy) return true;
+    const fit = this.fitOf(server.state);
+    // A block that has started on any connection must not use up one that others need.
+    if (!setup.defersChoice) return fit !== "unfit";
+    const { now } = this.pool;
+    if (!isAcceptable(fit, server, now)) return false;
+    if (setup.needsUndefinedSetting) server.neededAt = now;
+    return true;
   }
 
   get preferredAcquireId(): number | undefined {

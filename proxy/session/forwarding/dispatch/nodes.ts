@@ -143,7 +143,7 @@ export class SessionNodes {
     if (mayDropNames(analysis)) {
       this.blockNext();
       const isHealthy = link.connection === "open" && !link.skipping;
-      if (isFollowed && isHealthy && link === primaryLink && !transaction.block.isMovable)
+      if (isFollowed && isHealthy && link === primaryLink && !transaction.block.isReplayable)
         responses.pipeline ??= new Pipeline();
     }
     responses.pipeline?.onExecute(analysis);

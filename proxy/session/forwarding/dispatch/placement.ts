@@ -135,7 +135,12 @@ export class Placement implements BlockView {
   }
 
   get log(): BlockLog | undefined {
-    return this.#session.block.log;
+    return this.#session.block.replayLog;
+  }
+
+  get defersChoice(): boolean {
+    const { ports, primaryLink } = this.#session;
+    return ports.leases?.defersChoice?.(primaryLink) === true;
   }
 
   wouldWait({ id }: NodeLink): boolean {
@@ -146,7 +151,7 @@ export class Placement implements BlockView {
     return this.#session.nodes.replaysLocks(link);
   }
 
-  isLazyRead({ analysis, sql }: StatementText): boolean {
+  isMovableRead({ analysis, sql }: StatementText): boolean {
     const { primaryLink, router } = this.#session;
     if (router.session.isRetrying) return false;
     // The session's own source is a standby's while it has no connection to the primary.

@@ -141,14 +141,6 @@ export class InternalQueries {
     return false;
   }
 
-  /** Fails the message that is about to wait, unless a pending response may change its route. */
-  rejectWaiting(error: Uint8Array): false {
-    const session = this.#session;
-    if (session.responses.empty)
-      session.ports.soon(() => session.rejections.waitingAndResume(error));
-    return session.waitDrained();
-  }
-
   /** The client's message waits for other internal messages, so a cancel request must fail it. */
   onAwaited(): void {
     if (this.#state === "none") this.#state = "running";

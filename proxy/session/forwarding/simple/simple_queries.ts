@@ -296,7 +296,7 @@ export class SimpleQueries {
     const pending = responses.expect("Query", link, analysis);
     pending.joinsWork = joinsWork;
     if (target.use === "log" && bytes !== undefined)
-      block.log?.expect(
+      block.replayLog?.expect(
         { ...statement, messages: replayOfQuery(bytes.subarray(at, end)) },
         pending,
       );

@@ -136,26 +136,28 @@ export class BlockControl {
     if (!responses.empty) return session.waitDrained();
     if (transaction.isOpen) return undefined;
 
-    const defaults = this.#lazyDefaults(begin.analysis);
+    const defaults = this.#readCommittedDefaults(begin.analysis);
     if (defaults === "pending") return false;
     const learn =
       reason === "standby" && at === 0 ? stateless.beforeDeclare(begin, bytes) : undefined;
     return this.#respond(begin, bytes, at, end, () => {
-      block.declare(begin, defaults, this.#rejection);
+      const isLazy = defaults !== undefined && session.ports.leases?.hasLazyTransactions === true;
+      block.declare(begin, isLazy ? defaults : undefined, this.#rejection);
       this.#rejection = this.#defaults = undefined;
       this.#recordSuccess(begin.analysis);
-      if (defaults === undefined) this.startTimer();
-      else transaction.setModes("read committed", undefined);
+      if (!isLazy) this.startTimer();
+      if (defaults !== undefined) transaction.setModes("read committed", undefined);
       learn?.();
       return beginComplete(begin.analysis);
     });
   }
 
-  /** Undefined unless the block can be lazy. */
-  #lazyDefaults({ statement }: StatementAnalysis): BlockDefaults | "pending" | undefined {
+  /** Undefined unless the block should stay replayable after its reads, and is READ COMMITTED. */
+  #readCommittedDefaults({ statement }: StatementAnalysis): BlockDefaults | "pending" | undefined {
     const { ports, primaryLink } = this.#session;
     const { leases } = ports;
-    if (leases?.hasLazyTransactions !== true || this.#rejection !== undefined) return undefined;
+    if (leases === undefined || this.#rejection !== undefined) return undefined;
+    if (!leases.hasLazyTransactions && !leases.defersChoice?.(primaryLink)) return undefined;
     const level =
       statement.kind === "transaction" && statement.control.kind === "begin"
         ? statement.control.isolation

@@ -58,13 +58,6 @@ export class BlockLog {
     this.#size += entry.messages.length;
     pending.onSuccess = () => this.entries.push(entry);
   }
-
-  /** The statement that matters most for the choice of a pooled connection. */
-  get leading(): StatementText | undefined {
-    const setsPath = ({ analysis }: LogEntry) =>
-      analysis.settingChanges.some(({ name }) => name === "search_path");
-    return this.entries.findLast(setsPath) ?? this.entries[0];
-  }
 }
 
 /** The `messages` of an entry for this Query. The text keeps its bytes, since it is in the client's encoding. */

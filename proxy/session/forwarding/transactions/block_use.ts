@@ -34,14 +34,16 @@ export interface BlockView {
   readonly primaryLink: NodeLink;
   /** Undefined while no server has the block. */
   readonly link: NodeLink | undefined;
-  /** Undefined unless the block can move. */
+  /** Undefined unless the block can be replayed. */
   readonly log: BlockLog | undefined;
+  /** Whether a later statement may need another connection to the primary. */
+  readonly defersChoice: boolean;
   /** Whether the statement would have to wait for a connection to this server. */
   wouldWait(link: NodeLink): boolean;
   /** Whether the server itself rejects writes. */
   isStandby(link: NodeLink): boolean;
   /** Whether the catalogs show that this read depends on nothing in its transaction. */
-  isLazyRead(statement: StatementText): boolean;
+  isMovableRead(statement: StatementText): boolean;
 }
 
 /** A statement with its route. `size` is that of its messages. */
@@ -53,15 +55,13 @@ export type RoutedStatement = StatementText & {
 };
 
 export function targetInBlock(statement: RoutedStatement, block: BlockView): Target {
-  const { log, link: home = block.primaryLink } = block;
-  if (log !== undefined) return targetInMovable(statement, log, block);
+  const { log, transaction, link: home = block.primaryLink } = block;
+  if (log !== undefined && transaction.block.isMovable)
+    return targetInMovable(statement, log, block);
   const { link, reason } = statement;
-  if (link === home) {
-    const isRead = reason === "load_balanced" && block.transaction.isolation === "read_committed";
-    return { link, reason, use: isRead || reason === "transaction_control" ? "none" : "fix" };
-  }
-  if (mayRunAlone(statement, block)) return { link, reason, use: "alone" };
-  return { link: home, reason: "open_on_primary", use: "fix" };
+  if (link !== home && mayRunAlone(statement, block)) return { link, reason, use: "alone" };
+  const use = log === undefined ? "fix" : useOnPrimary(statement, log, block);
+  return { link: home, reason: link === home ? reason : "open_on_primary", use };
 }
 
 /** Whether a read can use a standby although its block is fixed to the primary. */
@@ -78,26 +78,45 @@ function targetInMovable(statement: RoutedStatement, log: BlockLog, block: Block
   const toPrimary = (): Target =>
     link === primaryLink ? to("fix") : { link: primaryLink, reason: "open_on_primary", use: "fix" };
 
-  // A portal that may stay open cannot move.
-  if (shape === "portal" && reason !== "failed_transaction") return toPrimary();
-  const { kind } = analysis.statement;
-  const isNameOnly = kind === "deallocate" && !analysis.multiStatement;
-  if (reason === "failed_transaction" || isPlainEnd(analysis) || kind === "empty" || isNameOnly)
-    return { link: block.link ?? link, reason, use: "none" };
-  if (isReplayable(analysis, transaction)) {
-    if (!log.hasRoom(statement.size)) return toPrimary();
+  const use = useOnAnyServer(statement, log, transaction);
+  if (use === "fix") return toPrimary();
+  if (use === "none") return { link: block.link ?? link, reason, use };
+  if (use === "log") {
     // The block may go on to write, which must not wait for a standby.
     const avoidsWait =
       link !== primaryLink && block.wouldWait(link) && !block.wouldWait(primaryLink);
-    return avoidsWait ? { link: primaryLink, reason, use: "log" } : to("log");
+    return avoidsWait ? { link: primaryLink, reason, use } : to(use);
   }
   if (reason === "backend_pid" && link !== (block.link ?? primaryLink)) return to("alone");
-  if (link === primaryLink) {
-    const isLazy = transaction.block.isLazy && transaction.isolation === "read_committed";
-    return to(isLazy && block.isLazyRead(statement) ? "read" : "fix");
-  }
+  if (link === primaryLink) return to(useOnPrimary(statement, log, block));
   if (hasOneSnapshot(transaction) || analysis.settingChanges.length > 0) return toPrimary();
   const needsNoBlock =
     transaction.block.isLazy && block.link === undefined && log.entries.length === 0;
   return to(needsNoBlock && shape === "whole" && block.isStandby(link) ? "alone" : "read");
+}
+
+/** A read gives up its locks only if the block has a reason to leave its connection. */
+function useOnPrimary(statement: RoutedStatement, log: BlockLog, block: BlockView): BlockUse {
+  const { transaction } = block;
+  const use = useOnAnyServer(statement, log, transaction);
+  if (use !== undefined) return use;
+  const mayLeave = transaction.block.isLazy || block.defersChoice;
+  const isRead = mayLeave && transaction.isolation === "read_committed";
+  return isRead && block.isMovableRead(statement) ? "read" : "fix";
+}
+
+/** Undefined if it depends on the server. */
+function useOnAnyServer(
+  { analysis, reason, shape, size }: RoutedStatement,
+  log: BlockLog,
+  transaction: ClientTransaction,
+): "none" | "log" | "fix" | undefined {
+  if (reason === "failed_transaction") return "none";
+  // A portal that may stay open cannot move.
+  if (shape === "portal") return "fix";
+  const { kind } = analysis.statement;
+  const isNameOnly = kind === "deallocate" && !analysis.multiStatement;
+  if (isPlainEnd(analysis) || kind === "empty" || isNameOnly) return "none";
+  if (!isReplayable(analysis, transaction)) return undefined;
+  return log.hasRoom(size) ? "log" : "fix";
 }

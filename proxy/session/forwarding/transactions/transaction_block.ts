@@ -7,7 +7,7 @@
 import type { NodeId } from "../../../../core/base/state.ts";
 import type { StatementAnalysis } from "../../../../core/sql/analysis/statement_analysis.ts";
 import { isPlainEnd } from "../../../../core/sql/analysis/transaction_end.ts";
-import type { TransactionStatus } from "../../../../core/wire/backend.ts";
+import { type TransactionStatus, toErrorResponse } from "../../../../core/wire/backend.ts";
 import { isAscii } from "../../../../core/wire/encodings.ts";
 import type { BlockLocation } from "../../../routing/client_transaction.ts";
 import { isSetTransaction } from "../../../routing/local_settings.ts";
@@ -43,16 +43,20 @@ type TransactionBlockContext = Pick<
   | "cache"
   | "primaryLink"
   | "stateLevel"
+  | "resume"
 > &
   BlockReplayContext & {
     readonly parameters: LocalParameters;
     readonly nodes: SessionNodes;
     readonly internalQueries: {
       onAwaited(): void;
-      row(link: NodeLink, sql: string, protocol: Protocol, onRow: () => void): false;
+      row(link: NodeLink, sql: string, protocol: Protocol, onRow: (row?: Row) => void): false;
     };
+    readonly rejections: { waitingAndResume(error: Uint8Array): void };
     readonly segment: Segment;
   };
+
+type Row = readonly (string | null)[] | undefined;
 
 /** `isReadOnly`: the server has a read-only BEGIN in place of the client's. */
 type Movable = {
@@ -62,18 +66,30 @@ type Movable = {
   readonly isReadOnly: boolean;
 };
 
+/** The primary has the block until it ends. */
+type Fixed = {
+  readonly name: "fixed";
+  readonly link: NodeLink;
+  /** Remains until the statement that fixes the block succeeds, so that it can be retried. */
+  readonly log: BlockLog | undefined;
+  /** Remains while the block has only read, so that it can leave an unsuitable connection. */
+  readonly readLog?: BlockLog | undefined;
+};
+
 type State =
   /** No block, or one that the primary has and that could never move. */
   | { readonly name: "none" }
   /** The client's BEGIN has succeeded, and no server has the block. */
   | { readonly name: "declared"; readonly log: BlockLog }
   | Movable
-  /** Only on the primary. `log` remains until the statement that fixes the block succeeds, so that it can be retried. */
-  | { readonly name: "fixed"; readonly log: BlockLog | undefined; readonly link: NodeLink }
+  | Fixed
   /** No server has the block. `error` is set until the client has received it. */
   | { readonly name: "failed"; readonly log: BlockLog; readonly error: Uint8Array | undefined };
 
 const none: State = { name: "none" };
+
+/** The model of the catalogs can be out of date, so a read may have written. */
+const hasOnlyReadSql = "SELECT pg_catalog.txid_current_if_assigned() IS NULL";
 
 export class TransactionBlock implements BlockLocation {
   readonly #session: TransactionBlockContext;
@@ -88,6 +104,13 @@ export class TransactionBlock implements BlockLocation {
   #awaitsExecute = false;
   #isReplayPending = false;
   isMoving = false;
+  /** The statement for which the pool has chosen the connection. Asking again would give no better one. */
+  #chosenFor:
+    | { readonly analysis: StatementAnalysis | undefined; readonly use: BlockUse }
+    | undefined;
+  /** Whether a replayable block has ended in the open segment, and nothing has followed. */
+  #hasJustEnded = false;
+  #isRejecting = false;
 
   constructor(session: TransactionBlockContext) {
     this.#session = session;
@@ -130,6 +153,15 @@ export class TransactionBlock implements BlockLocation {
   get log(): BlockLog | undefined {
     const state = this.#state;
     return state.name === "none" || state.name === "fixed" ? undefined : state.log;
+  }
+
+  /** Undefined unless the block can move, if only to another connection to the primary. */
+  get replayLog(): BlockLog | undefined {
+    return this.#state.name === "fixed" ? this.#state.readLog : this.log;
+  }
+
+  get isReplayable(): boolean {
+    return this.replayLog !== undefined;
   }
 
   get isMovable(): boolean {
@@ -179,6 +211,7 @@ export class TransactionBlock implements BlockLocation {
 
   end(): void {
     this.#state = none;
+    this.#chosenFor = undefined;
     this.#hasUnseenRead = this.#awaitsExecute = this.isMoving = false;
     this.stopTimers();
     this.#session.parameters.onBlockEnd();
@@ -212,16 +245,18 @@ export class TransactionBlock implements BlockLocation {
   enter({ link, use }: Target, statement: StatementText | undefined, follower: Follower): boolean {
     const { nodes, parameters, segment, transaction } = this.#session;
     const analysis = statement?.analysis;
+    const protocol = follower === "query" ? "simple" : "extended";
+    if (!this.#checkConnection(link, use, analysis, protocol)) return false;
     if (use !== "alone" && this.#mustMove(link, use)) {
       if (!this.#move(link, use, statement, follower)) return false;
     } else if (transaction.isOpen && segment.isOpen && !link.inSegment) return this.#closeSegment();
-    else if (!nodes.mayFollow(link, analysis)) return false;
+    else if (!nodes.mayFollow(link, analysis) || this.#rejects(link, statement)) return false;
     else if (use !== "alone" && this.#lacksSnapshotFor(link, analysis)) {
-      const protocol = follower === "query" ? "simple" : "extended";
       return this.#session.internalQueries.row(link, "SELECT", protocol, () => {
         this.#hasUnseenRead = false;
       });
     }
+    this.#hasJustEnded = false;
     if (statement === undefined || this.#state.name === "none") this.#trackBegin(statement);
     if (analysis !== undefined && mayTakeSnapshot(analysis)) transaction.recordSnapshot(link.id);
     if (analysis?.settingChanges.length && transaction.isOpen) parameters.onLocalSetting();
@@ -233,10 +268,18 @@ export class TransactionBlock implements BlockLocation {
     const state = this.#state;
     this.#hasUnseenRead ||= takesSnapshot && (use === "alone" || use === "read");
     this.#awaitsExecute ||= use === "read";
+    if (state.name === "fixed" && use === "fix") this.#forbidReplay();
     if (state.name !== "movable") return;
-    // Only a server that would reject a hidden write may roll a read back.
-    if (use === "fix" || (use === "read" && !state.isReadOnly))
-      this.#state = { name: "fixed", log: state.log, link };
+    const { log } = state;
+    if (use === "fix") this.#state = { name: "fixed", link, log };
+    // Only a server that would reject a hidden write may roll a read back unchecked.
+    else if (use === "read" && !state.isReadOnly)
+      this.#state = { name: "fixed", link, log, readLog: log };
+  }
+
+  #forbidReplay(): void {
+    const state = this.#state;
+    if (state.name === "fixed" && state.readLog) this.#state = { ...state, readLog: undefined };
   }
 
   #trackBegin(statement: StatementText | undefined): void {
@@ -257,6 +300,7 @@ export class TransactionBlock implements BlockLocation {
   /** Call when a statement is sent for execution. */
   onExecute(analysis: StatementAnalysis): void {
     this.#awaitsExecute = this.isMoving = false;
+    this.#chosenFor = undefined;
     if (this.#begin?.analysis !== analysis) this.#begin = undefined;
     // The next statement's route and use depend on the result.
     if (this.#state.name === "movable" && isSetTransaction(analysis))
@@ -292,6 +336,70 @@ export class TransactionBlock implements BlockLocation {
     this.#begin = isDeclarable(begin) ? begin : undefined;
   }
 
+  // ---------------------------------------------------------------- connections
+
+  /** Takes the next step to leave a pooled connection that does not suit the statement. True if there is none. */
+  #checkConnection(
+    link: NodeLink,
+    use: BlockUse,
+    analysis: StatementAnalysis | undefined,
+    protocol: Protocol,
+  ): boolean {
+    const { ports, responses, segment } = this.#session;
+    const { leases } = ports;
+    const log = this.replayLog;
+    this.#announce(use);
+    if (leases?.isSuitable === undefined) return true;
+    if (log === undefined) {
+      const mayEndSegment = this.#hasJustEnded && segment.isOpen;
+      return !mayEndSegment || leases.isSuitable(link) || this.#closeSegment();
+    }
+    const chosenFor = this.#chosenFor;
+    const isChosen = chosenFor?.use === use && chosenFor.analysis === analysis;
+    if (isChosen || use === "none" || this.transactionStatus === "E") return true;
+    if (leases.isFree(link.id)) this.#chosenFor = { analysis, use };
+    if (leases.isSuitable(link)) return true;
+    if (!responses.empty || segment.isOpen) return this.#closeSegment();
+    if (link === this.link) return this.#leaveChecked(link, log, protocol);
+    this.#chosenFor = { analysis, use };
+    leases.inspectNow();
+    ports.soon(() => this.#session.resume());
+    return false;
+  }
+
+  #announce(use: BlockUse): void {
+    const log = this.replayLog?.entries;
+    this.#session.ports.leases?.setBlock?.(log !== undefined && use !== "fix", log);
+  }
+
+  /** Always returns false. */
+  #leaveChecked(link: NodeLink, log: BlockLog, protocol: Protocol): false {
+    const { internalQueries, transaction } = this.#session;
+    if (this.#state.name === "fixed" && !transaction.readOnlyTransaction)
+      return internalQueries.row(link, hasOnlyReadSql, protocol, (row) => {
+        if (row?.[0] === "t") this.#state = { name: "movable", log, link, isReadOnly: false };
+        else this.#forbidReplay();
+      });
+    this.isMoving = true;
+    this.#rollBack(link, log, false);
+    internalQueries.onAwaited();
+    return false;
+  }
+
+  /** Fails a statement that would see another client's state, unless a pending response may free the connection. */
+  #rejects(link: NodeLink, statement: StatementText | undefined): boolean {
+    const { ports, rejections, responses } = this.#session;
+    const conflict = statement && !link.hasFailed ? ports.leases?.conflictOn?.(link) : undefined;
+    if (conflict === undefined) return false;
+    if (this.#isRejecting || !responses.empty) return true;
+    this.#isRejecting = true;
+    ports.soon(() => {
+      this.#isRejecting = false;
+      rejections.waitingAndResume(toErrorResponse(conflict));
+    });
+    return true;
+  }
+
   // ---------------------------------------------------------------- moves
 
   #mustMove(link: NodeLink, use: BlockUse): boolean {
@@ -313,10 +421,8 @@ export class TransactionBlock implements BlockLocation {
     // BEGIN would adopt the segment's snapshot.
     if (!responses.empty || segment.isOpen) return this.#closeSegment();
     this.#leave();
-    const leading = this.log?.leading;
-    if (responses.empty && leading !== undefined)
-      ports.leases?.beforeStatement(leading.analysis, leading.sql, false);
     if (responses.empty && nodes.mayFollow(link, statement?.analysis)) {
+      if (this.#rejects(link, statement)) return false;
       const isFollowed =
         statement !== undefined &&
         follower !== "nothing" &&
@@ -326,7 +432,10 @@ export class TransactionBlock implements BlockLocation {
       this.#open(link, use, isFollowed);
       if (isFollowed) {
         if (follower === "segment") link.joinSegment();
-        return ports.leases?.beforeStatement(statement.analysis, statement.sql, false) !== "wait";
+        // The replay has announced its own statements.
+        ports.leases?.beforeStatement(statement.analysis, statement.sql, false);
+        this.#announce(use);
+        return true;
       }
     }
     if (!responses.empty) internalQueries.onAwaited();
@@ -365,6 +474,7 @@ export class TransactionBlock implements BlockLocation {
       return;
     const link = responses.links[router.expectedNode];
     if (link?.connection !== "open" || this.mayBeEvicted) return;
+    this.#announce("none");
     if (this.#session.nodes.mayFollow(link)) this.#open(link, "none", false);
     else ports.leases?.acquire(undefined); // the client does not wait for this
   }
@@ -421,10 +531,11 @@ export class TransactionBlock implements BlockLocation {
     } else if (link !== this.link) return;
     else if (!mayEnd(analysis)) {
       if (state.name === "fixed" && state.log) this.#state = { ...state, log: undefined };
-    } else if (state.name === "fixed") this.stopTimers();
+    } else if (!this.isReplayable) this.stopTimers();
     else if (isPlainEnd(analysis)) {
       link.assumeStatus(IDLE); // its Sync may not have been sent
       this.end();
+      this.#hasJustEnded = true;
     }
   }
 
