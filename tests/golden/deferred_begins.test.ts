@@ -64,7 +64,7 @@ test("a BEGIN needs no primary, and its first statement waits for the next one",
 test("a first read that waits for a connection to a standby goes elsewhere when that is lost", () => {
   const fixture = new Fixture({ nodes: 2, shares: true });
   const standby = fixture.nodes[1] as FixtureNode;
-  const begin = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY";
+  const begin = "BEGIN READ ONLY";
   for (const sql of [begin, "SELECT 1", "COMMIT", begin]) {
     fixture.send(query(sql));
     fixture.settle();

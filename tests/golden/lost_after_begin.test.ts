@@ -47,7 +47,7 @@ test.each([false, true])(
   (shares) => {
     for (const request of [[...run(read), "S"], [`Q ${read}`]]) {
       const { received, readers, say: send, loseStandby } = client(shares);
-      send(...run("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY"), "H");
+      send(...run("BEGIN READ ONLY"), "H");
       loseStandby();
       send(...request);
       send("Q COMMIT");

@@ -125,15 +125,12 @@ describe.each([false, true])("transaction pooling: %p", (shares) => {
     ["portal", "BEGIN READ ONLY", 'E "p" 1 | S'],
     ["snapshot", "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY", `Q ${read}`],
     ["snapshot and portal", "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY", 'E "p" 1 | S'],
-  ])("the error for a lost %s names the cause", (_, begin, next) => {
-    const { run, lose, errors } = connect(shares);
+  ])("a %s survives the loss of the standby", (_, begin, next) => {
+    const { run, lose, errors, retries } = connect(shares);
     run(`Q ${begin}`, `P "" ${read} | B "p" "" | E "p" 1 | S`);
     lose(errorOf("40001", "FATAL"));
-    run(next, `Q ${read}`, "Q ROLLBACK", `Q ${read}`);
-    expect(errors()).toEqual([
-      expect.stringMatching(/40001.*conflict with recovery/),
-      expect.stringContaining("25P02"),
-    ]);
+    run(next, `Q ${read}`, "Q COMMIT", `Q ${read}`);
+    expect([errors(), retries()]).toEqual([[], []]);
   });
 });
 

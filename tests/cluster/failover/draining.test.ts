@@ -60,7 +60,7 @@ describe.each(["session", "transaction"])("pcp_detach_node -g with pool_mode = %
           await pgpool.sql("CREATE TABLE acked (id int)");
           const settled = await pgpool.loginAllNodes(login);
           await eventually(() => settled.rows("SELECT FROM acked").catch(() => undefined), Boolean);
-          await settled.rows("BEGIN ISOLATION LEVEL REPEATABLE READ, READ ONLY");
+          await settled.rows("BEGIN READ ONLY");
           expect(await portOf(settled)).toBe(standby?.port ?? 0);
 
           const writers = new WriteLoad(pgpool, 3);
@@ -76,13 +76,14 @@ describe.each(["session", "transaction"])("pcp_detach_node -g with pool_mode = %
           expect(await portOf(newcomer)).toBe(primary?.port ?? 0);
           await newcomer.terminate();
           await writers.untilAcked(writers.acked.length + 100);
-          expect(await portOf(settled)).toBe(standby?.port ?? 0);
           const { stdout } = await pgpool.pcp(["node_info", "-n", "1"]);
           expect(stdout).toContain(" up "); // the order is not carried out yet
 
-          await settled.rows("COMMIT");
+          // The next read moves the block, which ends the drain.
+          expect(await portOf(settled)).toBe(primary?.port ?? 0);
           expect(await order).toMatchObject({ code: 0, stderr: "" });
           await standby?.stop();
+          expect((await settled.query("COMMIT")).tags).toEqual(["COMMIT"]);
           expect(await portOf(settled)).toBe(primary?.port ?? 0);
           await writers.untilAcked(writers.acked.length + 50);
           isRead = false;

@@ -77,7 +77,7 @@ describe.each([
         );
       await untilLock("mode = 'AccessExclusiveLock'");
       const reader = await pgpool.loginAllNodes(login);
-      await reader.rows("BEGIN ISOLATION LEVEL REPEATABLE READ, READ ONLY");
+      await reader.rows("BEGIN READ ONLY");
       const read = reader.rows("SELECT id FROM acked");
       await untilLock("NOT granted");
       const order = pcp(pgpool, "detach_node", "1", "-g");
@@ -86,7 +86,10 @@ describe.each([
       await holder.rows("COMMIT");
       await holder.terminate();
       expect(await read).toHaveLength(1);
-      expect((await reader.query("SELECT 1")).errors).toMatchObject([{ C: "57P01" }]);
+      expect(await reader.query("SELECT inet_server_port()")).toMatchObject({
+        rows: [[`${primary.port}`]],
+        status: "T",
+      });
       await order;
       reader.destroy();
     }),

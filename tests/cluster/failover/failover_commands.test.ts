@@ -154,7 +154,7 @@ describe("admin commands", () => {
     const parameters = { application_name: "reader" };
     const client = (await eventually(async () => {
       const next = await pgpool.loginAllNodes({ ...login, parameters });
-      await next.rows("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY");
+      await next.rows("BEGIN READ ONLY");
       if ((await next.query("SELECT inet_server_port()")).rows[0]?.[0] === `${standby.port}`)
         return next;
       await next.terminate();

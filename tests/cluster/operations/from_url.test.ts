@@ -62,6 +62,18 @@ async function prepare(scope: Scope) {
 
 const titleOf = (pid = 0) => readFileSync(`/proc/${pid}/cmdline`, "utf8");
 
+test("a pools file gives reports a standby", async () => {
+  await using scope = new Scope();
+  const { primary, urlOf, sql, serve } = await prepare(scope);
+  const standby = await primary.createStandby();
+  const pools = join(scope.dir, "pools.ini");
+  writeFileSync(pools, "[databases]\nreports = dbname=shop target=standby\n* =\n");
+  const { url } = await serve(["-c", `pools_file=${pools}`, urlOf(primary), urlOf(standby)]);
+  const report = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; SELECT inet_server_port()";
+  expect(await sql(url.replace(/shop$/, "reports"), report)).toBe(`BEGIN\n${standby.port}`);
+  expect(await sql(url, report)).toBe(`BEGIN\n${primary.port}`);
+}, 120_000);
+
 test("one URL serves pgbench, and survives a server restart, a reload and an upgrade", async () => {
   await using scope = new Scope();
   const { primary, urlOf, run, client, sql, serve } = await prepare(scope);

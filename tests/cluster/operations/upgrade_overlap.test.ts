@@ -98,7 +98,7 @@ test("the old process uses a node that a reload adds, and a drain of it waits fo
   await pgpool.pcp(["reload_config"]);
   await pgpool.pcp(["attach_node", "-n", "1"]);
   await eventually(() => readsOnStandby(old));
-  await old.rows("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY");
+  await old.rows("BEGIN READ ONLY");
   expect(await readsOnStandby(old)).toBe(true);
   const drain = () => pgpool.pcp(["detach_node", "-g", "-n", "1"]);
   expect((await drain()).stderr).toContain("timed out waiting for clients");
@@ -331,7 +331,7 @@ test.each(["streaming_replication", "raw"])(
 test("an upgrade is rejected while a node is drained", async () => {
   await using scope = new Scope();
   const { old, pgpool, upgrade } = await fixture(scope, { backend_flag1: "ALLOW_TO_FAILOVER" });
-  await old.rows("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY");
+  await old.rows("BEGIN READ ONLY");
   expect(await readsOnStandby(old)).toBe(true);
   const detached = pgpool.pcp(["detach_node", "-g", "-n", "1"]);
   await eventually(

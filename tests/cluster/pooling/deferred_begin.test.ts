@@ -77,7 +77,7 @@ const reads: Work = async (client) => {
   for (const begin of [
     "BEGIN",
     "BEGIN READ ONLY",
-    "BEGIN ISOLATION LEVEL REPEATABLE READ, READ ONLY",
+    "BEGIN ISOLATION LEVEL READ COMMITTED, READ ONLY",
   ]) {
     await client.rows(begin);
     await client.rows(count);

@@ -68,7 +68,7 @@ test.concurrent("the timer of a standby ends a transaction that has begun nowher
     const client = await beginOnStandby(pgpool, begin, "SELECT 1");
     expect((await client.closed()).map(({ body }) => errorFields(body).C)).toEqual(["25P03"]);
   };
-  const begins = ["BEGIN", "BEGIN READ ONLY", "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY"];
+  const begins = ["BEGIN", "BEGIN READ ONLY"];
   await Promise.all(begins.map(idleAfter));
   expect(pgpool.log()).not.toContain("is not used by this session any more");
 }, 120_000);

@@ -122,18 +122,17 @@ describe("a session on two servers behaves as on one", () => {
     });
   });
 
-  test("a READ ONLY one has one snapshot on the standby, for its cursors too", async () => {
+  test("a READ ONLY one has one snapshot on the primary, for its cursors too", async () => {
     await fixture.session(async (client) => {
       await client.rows("BEGIN ISOLATION LEVEL REPEATABLE READ, READ ONLY");
-      expect(await fixture.where(client)).toBe(1);
+      expect(await fixture.where(client)).toBe(0);
       const [before] = await client.rows("SELECT i FROM m");
       await fixture.nodes[0].sql("UPDATE m SET i = i + 1");
-      await fixture.caughtUp();
       await client.rows("DECLARE c CURSOR FOR SELECT i, inet_server_port() FROM m");
       const [fetched] = await client.rows("FETCH c");
-      const { port: standby } = fixture.nodes[1];
-      expect(fetched).toEqual({ ...before, inet_server_port: String(standby) });
-      expect(await fixture.where(client, `SELECT ${port} FROM pg_class LIMIT 1`)).toBe(1);
+      const { port: primary } = fixture.nodes[0];
+      expect(fetched).toEqual({ ...before, inet_server_port: String(primary) });
+      expect(await fixture.where(client, `SELECT ${port} FROM pg_class LIMIT 1`)).toBe(0);
       const { rows } = await client.extended("SELECT i FROM m");
       expect(rows).toEqual([Object.values(before ?? {})]);
       await client.rows("COMMIT");
@@ -141,7 +140,7 @@ describe("a session on two servers behaves as on one", () => {
   });
 
   test("query strings and pipelines see that snapshot too", async () => {
-    const standby = String(fixture.nodes[1].port);
+    const primary = String(fixture.nodes[0].port);
     await fixture.session(async (client) => {
       const response = async (...messages: Buffer[]) => {
         client.send(Buffer.concat(messages));
@@ -151,29 +150,29 @@ describe("a session on two servers behaves as on one", () => {
       const lastValue = (messages: Awaited<ReturnType<typeof response>>) =>
         messages.findLast(({ type }) => type === "D")?.body.toString("utf8", 6);
       await client.rows("BEGIN ISOLATION LEVEL REPEATABLE READ, READ ONLY");
-      expect(await fixture.where(client)).toBe(1);
+      expect(await fixture.where(client)).toBe(0);
       for (const sql of [
         `SAVEPOINT a; ${readT}; RELEASE a`,
         `SET LOCAL work_mem = '5MB'; ${readT}`,
         `SHOW work_mem; ${readT}`,
       ])
-        expect(lastValue(await query(sql))).toBe(standby);
+        expect(lastValue(await query(sql))).toBe(primary);
       const run = (sql: string) => [parse("", sql), bind(""), execute()];
-      expect(lastValue(await response(...run("SHOW work_mem"), ...run(readT), sync))).toBe(standby);
+      expect(lastValue(await response(...run("SHOW work_mem"), ...run(readT), sync))).toBe(primary);
 
       const failed = await query("SAVEPOINT a; SELECT missing; RELEASE a");
       expect(failed.map(({ type }) => type)).toEqual(["C", "E", "Z"]);
       expect(failed[1]?.body.toString()).toContain("\0P21\0");
       const last = await query(`ROLLBACK TO a; ${readT}; COMMIT`);
-      expect([lastValue(last), last.at(-1)?.body.toString()]).toEqual([standby, "I"]);
+      expect([lastValue(last), last.at(-1)?.body.toString()]).toEqual([primary, "I"]);
     });
   });
 
-  test("a query string is not split if it depends on its own session state", async () => {
+  test("a query string sees its own local settings", async () => {
     await fixture.session(async (client) => {
       const inSnapshot = async (sql: string) => {
         await client.rows("BEGIN ISOLATION LEVEL REPEATABLE READ, READ ONLY");
-        expect(await fixture.where(client)).toBe(1);
+        expect(await fixture.where(client)).toBe(0);
         return (await client.rows(`${sql}; COMMIT`)).flatMap((row) => Object.values(row)).at(-1);
       };
       const tenant = "SELECT set_config('app.t', '7', true); SELECT current_setting('app.t', true)";
@@ -199,15 +198,15 @@ describe("a session on two servers behaves as on one", () => {
       const begin = "BEGIN ISOLATION LEVEL REPEATABLE READ, READ ONLY";
       for (const first of [readT, "EXECUTE p"]) {
         await client.rows(begin);
-        expect(await fixture.where(client, first)).toBe(1);
+        expect(await fixture.where(client, first)).toBe(0);
         await client.rows("SAVEPOINT a");
         await client.rows("ROLLBACK TO a");
         for (const sql of ["EXECUTE p", "EXECUTE catalogs", readT]) {
-          expect(await fixture.where(client, sql)).toBe(1);
-          const { port: standby } = fixture.nodes[1];
-          expect((await client.extended(sql)).rows).toEqual([[String(standby)]]);
+          expect(await fixture.where(client, sql)).toBe(0);
+          const { port: primary } = fixture.nodes[0];
+          expect((await client.extended(sql)).rows).toEqual([[String(primary)]]);
         }
-        expect(await called(client)).toBe(String(fixture.nodes[1].port));
+        expect(await called(client)).toBe(String(fixture.nodes[0].port));
         expect(await client.rows("EXECUTE role")).toEqual([{ pg_is_in_recovery: "f" }]);
         await client.rows("COMMIT");
       }
@@ -592,7 +591,7 @@ describe("disable_load_balance_on_write", () => {
       await running.rows("BEGIN");
       await running.rows("INSERT INTO u VALUES (3)");
       expect(await fixture.where(running)).toBe(1);
-      // A query string sees its own write, also when it is cut for a portal on the standby.
+      // A query string sees its own write, also while a portal is open.
       running.send(parse("", readT), bind("", [], { portal: "p" }), sync);
       await running.until("Z");
       const own = "SAVEPOINT a; INSERT INTO u VALUES (44); SELECT i FROM u WHERE i = 44; RELEASE a";

@@ -109,22 +109,18 @@ describe("with the default settings", () => {
   beforeAll(() => fixture.reload());
 
   const report = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY";
-  test.each([
-    [["BEGIN", readT], "0"],
-    [[report, "TABLE pg_am"], "0"],
-    // Without that lock a replayed TRUNCATE would hide the rows from the snapshot.
-    [[report, readT], "1"],
-    [[report], "0"],
-  ])("after %j a weak LOCK takes %s locks on the standby", (before, onStandby) =>
-    fixture.session(async (client) => {
-      for (const sql of [...before, "LOCK u IN ACCESS SHARE MODE"]) await client.rows(sql);
-      // A standby may still have the replayed lock of an earlier test.
-      const held =
-        "SELECT count(*) FROM pg_locks WHERE relation = 'u'::regclass AND mode = 'AccessShareLock'";
-      const counts = await Promise.all(fixture.nodes.map((node) => node.value(held)));
-      expect(counts).toEqual([onStandby === "1" ? "0" : "1", onStandby, "0"]);
-      await client.rows("COMMIT");
-    }),
+  test.each([[["BEGIN", readT]], [[report, "TABLE pg_am"]], [[report, readT]], [[report]]])(
+    "after %j a weak LOCK takes its lock only on the primary",
+    (before) =>
+      fixture.session(async (client) => {
+        for (const sql of [...before, "LOCK u IN ACCESS SHARE MODE"]) await client.rows(sql);
+        // A standby may still have the replayed lock of an earlier test.
+        const held =
+          "SELECT count(*) FROM pg_locks WHERE relation = 'u'::regclass AND mode = 'AccessShareLock'";
+        const counts = await Promise.all(fixture.nodes.map((node) => node.value(held)));
+        expect(counts).toEqual(["1", "0", "0"]);
+        await client.rows("COMMIT");
+      }),
   );
 
   test.each([

@@ -34,7 +34,9 @@ describe.each(["session", "transaction"])("%s pooling", (pool_mode) => {
     ["standby", "BEGIN READ ONLY"],
     ["standby", "BEGIN", setReadOnly],
     ["standby", "BEGIN", setReadOnly, "SET LOCAL work_mem = '5MB'"],
-    ["standby", "BEGIN", "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ, READ ONLY"],
+    ["standby", "BEGIN", "SET TRANSACTION ISOLATION LEVEL READ COMMITTED, READ ONLY"],
+    ["primary", "BEGIN", "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ, READ ONLY"],
+    ["primary", "BEGIN READ ONLY", "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ"],
     ["standby", `${setDefault} READ ONLY`, "BEGIN"],
     ["primary", "BEGIN READ WRITE"],
     ["primary", "RESET default_transaction_read_only", "BEGIN"],
@@ -137,9 +139,11 @@ describe.each(["session", "transaction"])("%s pooling", (pool_mode) => {
       await replay();
       expect((await request(bind("s"), execute())).rows).toEqual([["0"]]);
 
-      await client.rows("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY");
+      await client.rows("BEGIN READ ONLY");
       expect(await portOf(client)).toBe(standby.port);
-      expect((await client.query(`LOCK ${table}`)).errors).toMatchObject([{ C: "25006" }]);
+      await client.rows(`LOCK ${table}`);
+      await replay();
+      expect((await client.query(select)).rows).toEqual([["0"]]);
     }),
   );
 

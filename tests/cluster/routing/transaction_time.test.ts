@@ -105,17 +105,17 @@ describe.each(["session", "transaction"] as const)("pool_mode = %s", (mode) => {
 
   describe.each(Object.entries(styles))("%s", (_name, prepare) => {
     test.each([
-      ["BEGIN", "INSERT INTO events DEFAULT VALUES RETURNING at", 0],
-      ["BEGIN READ ONLY", "SELECT now()", 0],
-      ["BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY", "SELECT now(), pg_is_in_recovery()", 1],
-    ] as const)("%s has one time", (begin, second, node) =>
+      ["BEGIN", "INSERT INTO events DEFAULT VALUES RETURNING at"],
+      ["BEGIN READ ONLY", "SELECT now()"],
+      ["BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY", "SELECT now(), pg_is_in_recovery()"],
+    ] as const)("%s has one time", (begin, second) =>
       inSession(async (client) => {
         for (const [index, read] of timeReads.entries()) {
           const readInBlock = await prepare(client, select(read), `s${index}`);
           for (let repeat = 0; repeat < REPEATS; repeat++) {
             const [port, time] = (await readInBlock(begin)) ?? [];
             expect((await client.query(second)).rows[0]?.[0], read).toBe(time ?? "");
-            expect(port, read).toBe(portOf(node));
+            expect(port, read).toBe(portOf(0));
             await client.rows("ROLLBACK");
           }
         }

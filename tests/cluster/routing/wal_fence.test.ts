@@ -111,11 +111,12 @@ describe.each(["session", "transaction"])("%s pooling with a long timeout", (poo
   test.each(["READ COMMITTED", "REPEATABLE READ"])(
     "a read-only block at %s is current",
     async (level) => {
+      const { port } = level === "READ COMMITTED" ? standby : primary;
       for (let i = 0; i < 6; i++) {
         await client.rows(`BEGIN READ ONLY ISOLATION LEVEL ${level}`);
         const v = await primary.value(WRITE);
         if (i % 2 === 0) await client.rows("SELECT 1"); // reads no table, but takes the snapshot
-        expect(await rowOf(client)).toEqual([v, `${standby.port}`]);
+        expect(await rowOf(client)).toEqual([v, `${port}`]);
         await client.rows("COMMIT");
       }
     },

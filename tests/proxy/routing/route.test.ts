@@ -696,6 +696,8 @@ describe("a transaction with one snapshot", () => {
 
   test.each([
     [["BEGIN ISOLATION LEVEL REPEATABLE READ"]],
+    [["BEGIN ISOLATION LEVEL REPEATABLE READ, READ ONLY"]],
+    [["BEGIN READ ONLY", "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ"]],
     [["BEGIN", "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ"]],
     [["BEGIN", "SET LOCAL transaction_isolation = 'repeatable read'"]],
     [
@@ -706,7 +708,7 @@ describe("a transaction with one snapshot", () => {
     ],
     [["BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY", "SET TRANSACTION READ WRITE"]],
     [["BEGIN ISOLATION LEVEL REPEATABLE READ", "SAVEPOINT a", "SET TRANSACTION READ ONLY"]],
-  ])("runs on the primary if it may write: %j", (begin) => {
+  ])("runs on the primary: %j", (begin) => {
     succeed([["PREPARE p AS SELECT * FROM t", "I"]], settings);
     succeed(
       begin.map((sql) => [sql, "T"] as const),
@@ -725,33 +727,6 @@ describe("a transaction with one snapshot", () => {
     expect(nodes("SELECT * FROM t")).toEqual([nodeId(0)]);
   });
 
-  test("stays where it has read first if it only reads", () => {
-    const readOnly = "BEGIN ISOLATION LEVEL REPEATABLE READ, READ ONLY";
-    succeed([[readOnly, "T"]], settings);
-    expect(why("SHOW work_mem")).toBe("load_balanced");
-    succeed([["SELECT * FROM t", "T"]], settings, { catalog });
-    for (const sql of [
-      "TABLE t",
-      "TABLE pg_class",
-      "EXPLAIN TABLE t",
-      "DECLARE c CURSOR FOR TABLE t",
-    ]) {
-      expect(nodes(sql)).toEqual([nodeId(1)]);
-    }
-
-    succeed(
-      [
-        ["COMMIT", "I"],
-        [readOnly, "T"],
-      ],
-      settings,
-    );
-    expect(why("TABLE pg_class")).toBe("system_catalog");
-    succeed([["TABLE pg_class", "T"]], settings);
-    expect(why("SELECT * FROM t")).toBe("one_snapshot");
-    expect(nodes("SELECT * FROM t")).toEqual([nodeId(0)]);
-  });
-
   test.each([
     ["", false],
     ["SET CONSTRAINTS ALL DEFERRED", false],
@@ -762,9 +737,9 @@ describe("a transaction with one snapshot", () => {
     expect(mayTakeSnapshot(parser.analysis(sql))).toBe(expected);
   });
 
-  test("is read-only if the server reports so", () => {
+  test("has the level that the server reports", () => {
     for (const [response, why] of [
-      ["repeatable read on", "load_balanced"],
+      ["repeatable read on", "one_snapshot"],
       ["repeatable read off", "one_snapshot"],
       ["read committed off", "load_balanced"],
     ] as const) {
@@ -782,62 +757,6 @@ describe("a transaction with one snapshot", () => {
     succeed([["SET TRANSACTION SNAPSHOT 'x'", "T"]], settings);
     recordIsolation(session, "repeatable read");
     expect(nodes("SELECT * FROM t")).toEqual([nodeId(0)]);
-  });
-});
-
-describe("a read-only block that is fixed to a standby", () => {
-  const catalog = catalogOf({ volatile: ["f_vol"], unlogged: ["tunlog"] });
-
-  function outcome(sql: string, around: Around = {}): string {
-    const route = decide(sql, { catalog, ...around });
-    if (route.kind === "nodes") return route.main === nodeId(0) ? "primary" : "standby";
-    return route.kind === "lookup" && route.rejection ? "rejected" : route.kind;
-  }
-
-  function begin(level: string): void {
-    succeed([[`BEGIN ISOLATION LEVEL ${level} READ ONLY`, "T"]]);
-    session.block = { node: nodeId(1), isMovable: false, isLazy: false };
-  }
-
-  test.each([
-    // The statement, and its outcome at REPEATABLE READ and at READ COMMITTED.
-    ["SELECT * FROM t", "standby", "standby"],
-    ["SELECT * FROM pg_class", "standby", "standby"],
-    ["SELECT now()", "standby", "standby"],
-    ["SELECT * FROM tunlog", "standby", "primary"],
-    ["SELECT f_vol()", "standby", "primary"],
-    ["SELECT current_setting('jit'), set_config('jit', 'off', false)", "standby", "standby"],
-    ["INSERT INTO t VALUES (1)", "standby", "standby"],
-    ["SET LOCAL work_mem = 64", "standby", "standby"],
-    ["SELECT set_config('a.b', 'c', true)", "standby", "standby"],
-    ["SET TRANSACTION READ WRITE", "standby", "standby"],
-    ["COMMIT", "standby", "standby"],
-    ["SELECT pg_advisory_lock(1)", "primary", "primary"],
-    ["SELECT pg_is_in_recovery()", "primary", "primary"],
-    ["SELECT pg_advisory_lock(n) FROM t", "rejected", "rejected"],
-    ["SELECT pg_advisory_xact_lock(1)", "rejected", "rejected"],
-    ["SELECT pg_notify('c', '')", "rejected", "rejected"],
-    ["LISTEN c", "rejected", "rejected"],
-    ["SET work_mem = 64", "rejected", "rejected"],
-    ["SELECT set_config('a.b', 'c', false)", "rejected", "rejected"],
-    ["DISCARD TEMP", "rejected", "rejected"],
-  ])("%s: %s, %s", (sql, repeatableRead, readCommitted) => {
-    const outcomes = ["REPEATABLE READ", "READ COMMITTED"].map((level) => {
-      begin(level);
-      const found = outcome(sql);
-      succeed([["ROLLBACK", "I"]]);
-      return found;
-    });
-    expect(outcomes).toEqual([repeatableRead, readCommitted]);
-  });
-
-  test("reads on the primary while the standby lags, unless the read depends on the block", () => {
-    const lagging: Around = { freshness: { of: () => "stale" } };
-    begin("READ COMMITTED");
-    expect(outcome("SELECT * FROM t", lagging)).toBe("primary");
-    expect(outcome("SELECT now() FROM t", lagging)).toBe("rejected");
-    succeed([["SET LOCAL search_path = a", "T"]]);
-    expect(outcome("SELECT * FROM t", lagging)).toBe("rejected");
   });
 });
 

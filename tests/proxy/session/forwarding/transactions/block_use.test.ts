@@ -25,21 +25,20 @@ type Options = {
   readonly isolation?: ClientTransaction["isolation"];
   readonly isReadOnly?: true;
   readonly isLazy?: true;
-  readonly isParse?: true;
   readonly isPoolFull?: true;
   readonly dependsOnBlock?: true;
 };
 type Row = readonly [sql: string, routedTo: Server, options: Options, expected: string];
 
 function targetOf(isMovable: boolean, sql: string, routedTo: Server, options: Options): string {
-  const { on, shape = "whole", reason = "load_balanced", size = 100, isParse = false } = options;
+  const { on, shape = "whole", reason = "load_balanced", size = 100 } = options;
   const text = (sql: string) => ({ sql, analysis: parser.analysis(sql) });
   const transaction = new ClientTransaction();
   transaction.isolation = options.isolation ?? "read_committed";
   transaction.readOnlyTransaction = options.isReadOnly === true;
   transaction.block = { node: undefined, isMovable, isLazy: options.isLazy === true };
   const target = targetInBlock(
-    { ...text(sql), link: links[routedTo], reason, shape, size, isParse },
+    { ...text(sql), link: links[routedTo], reason, shape, size },
     {
       transaction,
       primaryLink: links.primary,
@@ -50,7 +49,6 @@ function targetOf(isMovable: boolean, sql: string, routedTo: Server, options: Op
       isLazyRead: () => options.dependsOnBlock !== true,
     },
   );
-  if (target === undefined) return "rejected";
   return `${target.use} on ${target.link === links.primary ? "primary" : "standby"}`;
 }
 
@@ -70,9 +68,12 @@ test.each<Row>([
   [setLocal, "standby", { shape: "portal" }, "fix on primary"],
   [read, "standby", {}, "read on standby"],
   [read, "standby", { shape: "portal" }, "fix on primary"],
-  [read, "standby", { shape: "portal", isReadOnly: true }, "read on standby"],
+  [read, "standby", { shape: "portal", isReadOnly: true }, "fix on primary"],
   [read, "standby", { isolation: "repeatable_read" }, "fix on primary"],
-  [read, "standby", { isolation: "repeatable_read", isReadOnly: true }, "fix on standby"],
+  [read, "standby", { isolation: "repeatable_read", isReadOnly: true }, "fix on primary"],
+  [read, "standby", { shape: "portal", isReadOnly: true, on: "standby" }, "fix on primary"],
+  [read, "standby", { shape: "portal", reason: "failed_transaction" }, "none on standby"],
+  ["SELECT set_config('a.b', n, true) FROM t", "standby", { isReadOnly: true }, "fix on primary"],
   [read, "standby", { isLazy: true }, "alone on standby"],
   [read, "standby", { isLazy: true, shape: "part" }, "read on standby"],
   [read, "standby", { isLazy: true, on: "standby" }, "read on standby"],
@@ -93,14 +94,10 @@ test.each<Row>([
   [read, "standby", { on: "primary", isPoolFull: true }, "fix on primary"],
   [read, "standby", { on: "primary", isPoolFull: true, reason: "backend_pid" }, "alone on standby"],
   ["DEALLOCATE p", "standby", { on: "primary" }, "fix on primary"],
-  [read, "standby", { on: "standby" }, "none on standby"],
-  [read, "standby", { on: "standby", isolation: "repeatable_read" }, "fix on standby"],
-  ["COMMIT", "standby", { on: "standby", reason: "transaction_control" }, "none on standby"],
-  [read, "primary", { on: "standby" }, "alone on primary"],
-  [read, "primary", { on: "standby", shape: "limited" }, "alone on primary"],
-  [read, "primary", { on: "standby", shape: "part", isParse: true }, "none on standby"],
-  [read, "primary", { on: "standby", shape: "part" }, "rejected"],
-  [read, "primary", { on: "standby", shape: "portal", isParse: true }, "rejected"],
+  [read, "standby", { on: "primary", shape: "portal" }, "fix on primary"],
+  [read, "primary", { on: "primary" }, "none on primary"],
+  [read, "primary", { on: "primary", isolation: "repeatable_read" }, "fix on primary"],
+  ["COMMIT", "primary", { on: "primary", reason: "transaction_control" }, "none on primary"],
 ])("in a fixed block, %s routed to the %s with %j: %s", (sql, routedTo, options, expected) => {
   expect(targetOf(false, sql, routedTo, options)).toBe(expected);
 });

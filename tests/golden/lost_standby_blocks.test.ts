@@ -1,4 +1,4 @@
-/** A transaction cannot continue when the standby with its snapshot is lost. */
+/** The loss of a standby during a read-only transaction block. */
 import { describe, expect, test } from "bun:test";
 import { decodeBackend, errorField } from "../../core/wire/backend.ts";
 import { FrameDecoder } from "../../core/wire/frame.ts";
@@ -8,7 +8,6 @@ import { concat, Fixture, type FixtureNode } from "./fixture.ts";
 const run = (sql: string) => [`P "" ${sql}`, 'B "" ""', 'E ""'];
 const simple = (sql: string) => [`Q ${sql}`];
 const extended = (sql: string) => [...run(sql), "S"];
-const begin = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY";
 const read = "SELECT n FROM t";
 
 /** `send` sends each request when the last one is answered, and returns the command tags and error codes. */
@@ -45,20 +44,27 @@ function client(shares: boolean) {
   return { send, loseStandby, loseDuring };
 }
 
-describe.each([false, true])("with shared connections: %p", (shares) => {
+describe.each([
+  ["READ COMMITTED", false],
+  ["READ COMMITTED", true],
+  ["REPEATABLE READ", false],
+  ["REPEATABLE READ", true],
+])("at %s, with shared connections: %p", (level, shares) => {
+  const begin = `BEGIN ISOLATION LEVEL ${level} READ ONLY`;
+
   test.each([
     ["simple", simple],
     ["extended", extended],
-  ])("ROLLBACK TO does not repair it in the %s protocol", (_, request) => {
+  ])("the block continues with its savepoints in the %s protocol", (_, request) => {
     const { send, loseStandby } = client(shares);
     send(...[begin, read, "SAVEPOINT a"].map(request));
     loseStandby();
     expect(send(...[read, "ROLLBACK TO a", read].map(request))).toEqual([
-      "57P01",
-      "3B001",
-      "25P02",
+      "SELECT 1",
+      "ROLLBACK",
+      "SELECT 1",
     ]);
-    expect(send(...["COMMIT", read].map(request))).toEqual(["ROLLBACK", "SELECT 1"]);
+    expect(send(...["COMMIT", read].map(request))).toEqual(["COMMIT", "SELECT 1"]);
   });
 
   test("the next transaction continues when the COMMIT was sent", () => {
@@ -69,7 +75,7 @@ describe.each([false, true])("with shared connections: %p", (shares) => {
     expect(send(extended("COMMIT"))).toEqual(["COMMIT"]);
   });
 
-  test("each request in progress gets an error", () => {
+  test("each request in progress gets a response", () => {
     const { send, loseDuring } = client(shares);
     send(...[begin, read, "COMMIT"].map(extended));
     const received = loseDuring(run(begin), ...[read, read, "ROLLBACK"].map(extended));

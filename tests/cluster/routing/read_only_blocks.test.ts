@@ -1,19 +1,18 @@
-/** A REPEATABLE READ READ ONLY transaction whose snapshot is on a standby, with statements that also concern the primary. */
+/** A read-only block uses a standby only while it can still move to the primary. */
 import { afterAll, beforeAll, describe, expect, test } from "bun:test";
 import {
   cString,
-  eventually,
   frame,
   gatherResult,
   mustRun,
-  type Pgpool,
+  Pgpool,
   type QueryResult,
-  type RawClient,
+  RawClient,
   Scope,
   superuser,
 } from "../harness/harness.ts";
 import { LoadBalanceFixture, readT } from "../harness/load_balance_fixture.ts";
-import { bind, execute, parse, sync } from "../harness/messages.ts";
+import { bind, execute, flush, parse, sync } from "../harness/messages.ts";
 
 const objects = [
   "CREATE TABLE t (i int); INSERT INTO t VALUES (1)",
@@ -53,24 +52,49 @@ const variants: Record<string, (client: RawClient, sql: string[]) => Promise<Que
   },
 };
 
+/** Runs one Execute of the portal `p`, after these messages. */
+async function fetch(client: RawClient, ...before: Buffer[]): Promise<QueryResult> {
+  client.send(...before, execute("p", 1), sync);
+  return gatherResult(await client.until("Z"));
+}
+
+/** Statements that a standby rejects, or whose effect must be on the primary. */
+const needingPrimary = [
+  ["SELECT i, txid_current() > 0 FROM t"],
+  ["SELECT i, pg_stat_get_live_tuples(tableoid) >= 0 FROM t"],
+  ["SELECT i, pg_is_in_recovery(), pg_advisory_xact_lock(3) FROM t"],
+  ["SELECT now() <= clock_timestamp(), txid_current() > 0"],
+  ["DECLARE h CURSOR WITH HOLD FOR SELECT 1", "FETCH h"],
+  ["SET work_mem = '5MB'", "SHOW work_mem"],
+  ["SELECT i, set_config('app.t', '1', false) FROM t", "SELECT current_setting('app.t') FROM t"],
+  // asyncpg does this for a type lookup.
+  ["SELECT current_setting('jit'), set_config('jit', 'off', false)", "SHOW jit"],
+  ["SELECT pg_notify('c', '')", "LISTEN d"],
+  ["LOCK t IN SHARE MODE", "TABLE unlogged"],
+];
+
+const snapshot = "BEGIN ISOLATION LEVEL REPEATABLE READ, READ ONLY";
+const ports = "SELECT inet_server_port(), generate_series(1, 3)";
+
 describe.each(["session", "transaction"] as const)("pool_mode = %s", (mode) => {
-  const inSnapshot = (body: (client: RawClient) => Promise<void>, before: string[] = []) =>
-    fixture.session(
-      async (client) => {
-        for (const sql of before) await client.rows(sql);
-        await client.rows("BEGIN ISOLATION LEVEL REPEATABLE READ, READ ONLY");
-        expect(await fixture.where(client)).toBe(1);
+  const inSession = <T>(body: (client: RawClient) => Promise<T>) =>
+    fixture.session(body, { user: superuser }, pools[mode]);
+  const inBlock =
+    (begin: string, node: number) =>
+    (body: (client: RawClient) => Promise<void>, before: string[] = []) =>
+      inSession(async (client) => {
+        for (const sql of [...before, begin]) await client.rows(sql);
+        expect(await fixture.where(client)).toBe(node);
         await body(client);
-      },
-      { user: superuser },
-      pools[mode],
-    );
+      });
+  const inSnapshot = inBlock(snapshot, 0);
+  const onStandby = inBlock("BEGIN READ ONLY", 1);
   const tenants = "SELECT string_agg(tenant, ','), inet_server_port() FROM orders";
-  const onStandby = (value: string) => [value, String(fixture.nodes[1].port)];
+  const withPort = (value: string, node: 0 | 1 = 0) => [value, String(fixture.nodes[node].port)];
   const asTenant = "SELECT set_config('role', 'web', true), set_config('app.tenant', 'b', true)";
 
   test("the client receives the parameters reverted by an error on the standby", () =>
-    inSnapshot(
+    onStandby(
       async (client) => {
         const reported: string[] = [];
         for (const sql of ["SET LOCAL application_name = 'new'", "SELECT 1/0", "ROLLBACK"]) {
@@ -153,16 +177,16 @@ describe.each(["session", "transaction"] as const)("pool_mode = %s", (mode) => {
   describe.each(Object.entries(variants))("%s", (_name, send) => {
     test("row security follows set_config()", () =>
       inSnapshot(async (client) => {
-        expect((await send(client, [asTenant, tenants])).rows.at(-1)).toEqual(onStandby("b"));
+        expect((await send(client, [asTenant, tenants])).rows.at(-1)).toEqual(withPort("b"));
         expect((await client.query("SHOW app.tenant")).rows).toEqual([["b"]]);
         await client.rows("COMMIT");
-        expect((await client.query(tenants)).rows).toEqual([onStandby("a,b")]);
+        expect((await client.query(tenants)).rows).toEqual([withPort("a,b", 1)]);
       }));
 
     test("row security follows set_config() called by EXECUTE", () =>
       inSnapshot(
         async (client) => {
-          expect((await send(client, ["EXECUTE s", tenants])).rows.at(-1)).toEqual(onStandby("b"));
+          expect((await send(client, ["EXECUTE s", tenants])).rows.at(-1)).toEqual(withPort("b"));
         },
         [`PREPARE s AS ${asTenant}`],
       ));
@@ -171,13 +195,11 @@ describe.each(["session", "transaction"] as const)("pool_mode = %s", (mode) => {
       inSnapshot(async (client) => {
         const locks = ["lock(1)", "lock(2)", "unlock(2)"].map((f) => `SELECT pg_advisory_${f}`);
         const { rows, errors } = await send(client, [...locks, readT]);
-        // Only a whole request can run outside the block.
-        if (send === variants["a pipeline"]) return expect(errors).toMatchObject([{ C: "0A000" }]);
-        expect([errors, rows.at(-1)]).toEqual([[], [String(fixture.nodes[1].port)]]);
+        expect([errors, rows.at(-1)]).toEqual([[], [String(fixture.nodes[0].port)]]);
         const held =
           "SELECT string_agg(objid::text, ',') FROM pg_locks WHERE locktype = 'advisory'";
         expect(await fixture.nodes[0].value(held)).toBe("1");
-        await client.rows("COMMIT");
+        for (const sql of ["COMMIT", "SELECT pg_advisory_unlock(1)"]) await client.rows(sql);
       }));
 
     test.each([
@@ -192,7 +214,7 @@ describe.each(["session", "transaction"] as const)("pool_mode = %s", (mode) => {
         await fixture.nodes[0].sql("INSERT INTO events VALUES (1)");
         const sql = `SELECT count(*), inet_server_port(), ${call} FROM events`;
         const { rows, errors } = await send(client, [readT, sql]);
-        expect([errors, rows.at(-1)?.slice(0, 2)]).toEqual([[], onStandby(String(count))]);
+        expect([errors, rows.at(-1)?.slice(0, 2)]).toEqual([[], withPort(String(count))]);
         await client.rows("COMMIT");
       }),
     );
@@ -206,86 +228,110 @@ describe.each(["session", "transaction"] as const)("pool_mode = %s", (mode) => {
         const { rows, errors } = await send(client, [readT, sql, "SHOW app.n"]);
         expect([errors, rows.at(-1)]).toEqual([[], [String(count)]]);
         const setting = "SELECT current_setting('app.n', true), inet_server_port()";
-        expect((await client.query(setting)).rows).toEqual([onStandby(String(count))]);
+        expect((await client.query(setting)).rows).toEqual([withPort(String(count))]);
         await client.rows("COMMIT");
         expect((await client.query(setting)).rows[0]?.[0] ?? "").toBe("");
       }));
 
-    test.each([
-      "SELECT i, txid_current() FROM t",
-      "SELECT i, pg_stat_get_live_tuples(tableoid) FROM t",
-      "SELECT i, pg_is_in_recovery(), pg_advisory_xact_lock(3) FROM t",
-      "SELECT now(), txid_current()",
-      "DECLARE h CURSOR WITH HOLD FOR SELECT 1",
-      "SET work_mem = '5MB'",
-      "SELECT pg_notify('c', '')",
-      "SELECT pg_advisory_xact_lock(3)",
-      "SELECT i, set_config('app.t', '1', false) FROM t",
-      "SELECT i, pg_advisory_xact_lock(3) FROM t",
-    ])("%s is rejected, since it needs the block on the primary", (sql) =>
+    test("pg_current_snapshot() is the snapshot of the first read", () =>
       inSnapshot(async (client) => {
-        const { errors, status } = await send(client, [readT, sql]);
-        expect([errors.map(({ C }) => C), status]).toEqual([["0A000"], "E"]);
-        expect((await client.query("COMMIT")).tags).toEqual(["ROLLBACK"]);
-        expect(await fixture.where(client)).toBeNumber();
-      }),
-    );
-
-    test("the transaction fails when the standby alone refuses a setting", () =>
-      inSnapshot(async (client) => {
-        const setting = `SELECT set_config('app.t', (1 / (current_setting('port')::int - ${fixture.nodes[1].port}))::text, true)`;
-        const { errors, status } = await send(client, [setting, readT]);
-        expect([errors.length, status]).toEqual([1, "E"]);
-        expect((await client.query("COMMIT")).tags).toEqual(["ROLLBACK"]);
-        expect(await fixture.where(client)).toBeNumber();
+        const insert = "INSERT INTO events VALUES (1) RETURNING pg_current_xact_id()";
+        const xid = await fixture.nodes[0].value(insert);
+        const isVisible = `SELECT pg_visible_in_snapshot('${xid}', pg_current_snapshot())`;
+        expect((await send(client, [readT, isVisible])).rows.at(-1)).toEqual(["f"]);
       }));
+
+    test("a transaction-level advisory lock is held until the block ends", () =>
+      inSnapshot(async (client) => {
+        const isFree = () => fixture.nodes[0].value("SELECT pg_try_advisory_xact_lock(4)");
+        const { errors } = await send(client, ["SELECT pg_advisory_xact_lock(4)", readT]);
+        expect([errors, await isFree()]).toEqual([[], "f"]);
+        await client.rows("COMMIT");
+        expect(await isFree()).toBe("t");
+      }));
+
+    test.each([snapshot, "BEGIN READ ONLY"])(
+      "after %s, statements between two fetches have the results of a direct connection",
+      async (begin) => {
+        const play = async (client: RawClient) => {
+          const results = [];
+          for (const statements of needingPrimary) {
+            for (const sql of [begin, readT]) await client.rows(sql);
+            results.push(await fetch(client, parse("", ports), bind("", [], { portal: "p" })));
+            const result = await send(client, statements);
+            expect(result.errors, statements[0]).toEqual([]);
+            results.push(result, await fetch(client), await client.query("COMMIT"));
+            await client.rows("DISCARD ALL");
+          }
+          return results;
+        };
+        const login = { user: superuser, database: "test" };
+        expect(await inSession(play)).toEqual(
+          await RawClient.session(fixture.nodes[0], login, play),
+        );
+      },
+    );
+  });
+
+  test.each([snapshot, "BEGIN READ ONLY"])("after %s, a notification is sent at COMMIT", (begin) =>
+    RawClient.session(fixture.nodes[0], { user: superuser, database: "test" }, async (listener) => {
+      await listener.rows("LISTEN reports");
+      await inSession(async (client) => {
+        for (const end of ["ROLLBACK", "COMMIT"]) {
+          for (const sql of [begin, readT]) await client.rows(sql);
+          await fetch(client, parse("", ports), bind("", [], { portal: "p" }));
+          for (const sql of [`NOTIFY reports, '${end}'`, end]) await client.rows(sql);
+        }
+      });
+      const notification = (await listener.until("A")).at(-1);
+      expect(notification?.body.toString("utf8", 4)).toBe("reports\0COMMIT\0");
+    }),
+  );
+
+  test.each(["with its Bind", "before a Flush", "before a Sync"])(
+    "a portal moves its block from the standby to the primary, if the Parse is sent %s",
+    (when) =>
+      onStandby(async (client) => {
+        for (const sql of ["SET LOCAL app.tenant = 'b'", "SET LOCAL ROLE web"])
+          await client.rows(sql);
+        expect((await client.query(tenants)).rows).toEqual([withPort("b", 1)]);
+        client.send(
+          parse("s", "SELECT tenant, inet_server_port() FROM orders, generate_series(1, 2)"),
+        );
+        if (when !== "with its Bind") {
+          client.send(when === "before a Flush" ? flush : sync);
+          await client.until(when === "before a Flush" ? "1" : "Z");
+        }
+        const fetched = { rows: [withPort("b")], errors: [], status: "T" };
+        expect(await fetch(client, bind("s", [], { portal: "p" }))).toMatchObject(fetched);
+        for (const protocol of ["query", "extended"] as const)
+          expect(await client[protocol](tenants)).toMatchObject(fetched);
+        expect(await fetch(client)).toMatchObject(fetched);
+        expect((await client.query("COMMIT")).tags).toEqual(["COMMIT"]);
+      }),
+  );
+
+  test("with target=standby, a report keeps its snapshot and its portal on a standby", async () => {
+    await using own = new Scope();
+    const pgpool = await Pgpool.create(own, {
+      backends: fixture.nodes.slice(0, 2),
+      files: { "pools.ini": "[databases]\nreports = dbname=test target=standby\n* =" },
+      config: { pool_mode: mode, pools_file: "pools.ini" },
+    });
+    await pgpool.untilServing();
+    const report = (database: string) =>
+      RawClient.session(pgpool.tcp, { user: superuser, database }, async (client) => {
+        await client.rows(snapshot);
+        const first = await fetch(client, parse("", ports), bind("", [], { portal: "p" }));
+        const node = await fixture.where(client);
+        return [node, ...first.rows, ...(await fetch(client)).rows];
+      });
+    for (const [database, node] of [
+      ["reports", 1],
+      ["test", 0],
+    ] as const) {
+      const port = String(fixture.nodes[node].port);
+      expect(await report(database)).toEqual([node, [port, "1"], [port, "2"]]);
+    }
   });
 });
-
-describe.each(["session", "transaction"] as const)(
-  "with an unfinished portal, pool_mode = %s",
-  (mode) => {
-    const withPortal = (check: (client: RawClient) => Promise<void>) =>
-      pools[mode].sessionAllNodes({ user: superuser, database: "test" }, async (client) => {
-        for (const sql of ["BEGIN READ ONLY", "SET LOCAL app.tenant = 'b'", "SET LOCAL ROLE web"])
-          await client.rows(sql);
-        client.send(
-          parse("", "SELECT inet_server_port() FROM generate_series(1, 3)"),
-          bind("", [], { portal: "p" }),
-        );
-        const fetch = async () => {
-          client.send(execute("p", 1), sync);
-          const { rows, status } = gatherResult(await client.until("Z"));
-          expect([rows, status]).toEqual([[[String(fixture.nodes[1].port)]], "T"]);
-        };
-        await fetch();
-        await check(client);
-        await fetch();
-        expect((await client.query("COMMIT")).tags).toEqual(["COMMIT"]);
-      });
-
-    test("a volatile function runs on the primary, read-only and with the local settings", () =>
-      withPortal(async (client) => {
-        const sql =
-          "SELECT tenant, inet_server_port(), current_setting('transaction_read_only') FROM orders WHERE random() < 2";
-        for (const protocol of ["query", "extended"] as const)
-          expect(await client[protocol](sql)).toMatchObject({
-            rows: [["b", String(fixture.nodes[0].port), "on"]],
-            status: "T",
-          });
-        const open = "SELECT count(*) FROM pg_stat_activity WHERE state = 'idle in transaction'";
-        await eventually(
-          () => fixture.nodes[0].value(open),
-          (count) => count === "0",
-        );
-      }));
-
-    test("asyncpg can turn jit off for a type lookup", () =>
-      withPortal(async (client) => {
-        const [{ jit } = {}] = await client.rows(
-          "SELECT current_setting('jit') AS jit, set_config('jit', 'off', false)",
-        );
-        await client.rows(`SELECT set_config('jit', '${jit}', false)`);
-      }));
-  },
-);
