@@ -62,7 +62,7 @@ export class SessionNodes {
     const { segment, transaction } = this.#session;
     if (!this.replaysLocks(link) || transaction.block.isMovable) return false;
     if (transaction.status === "I") return segment.staysOnPrimary;
-    return transaction.mayHaveLocked && transaction.block.node !== link.id;
+    return transaction.mayHaveLocked;
   }
 
   /** Whether the connections come from a shared pool. */

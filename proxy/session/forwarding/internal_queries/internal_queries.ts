@@ -41,7 +41,6 @@ export type InternalQueriesContext = Pick<
   QueryRecoveryContext & {
     readonly nodes: SessionNodes;
     readonly block: TransactionBlock;
-    readonly rejections: { waitingAndResume(error: Uint8Array): void };
     readonly segment: Segment;
   };
 
