@@ -563,15 +563,13 @@ export class TransactionBlock implements BlockLocation {
     } else this.#fail(state.log, error);
   }
 
-  /** If the block cannot continue elsewhere, its next statement gets `error`. */
-  onServerLost(link: NodeLink, error: Uint8Array): void {
+  /** A block on a standby can always continue elsewhere. */
+  onStandbyLost(link: NodeLink): void {
     const state = this.#state;
-    if (!("link" in state) || state.link !== link) return;
+    if (state.name !== "movable" || state.link !== link) return;
     const { hasFailed } = link;
-    const log = state.name === "fixed" && link.busy ? state.log : this.log;
     link.markDisconnected();
-    this.#rollBack(link, log ?? this.#emptyLog(), hasFailed);
-    if (log === undefined && !hasFailed) this.#fail(this.#emptyLog(), error);
+    this.#rollBack(link, state.log, hasFailed);
   }
 
   /** Requires that no response is pending. */
@@ -582,15 +580,11 @@ export class TransactionBlock implements BlockLocation {
     this.#leave();
   }
 
-  /** No savepoint can repair a block whose snapshot is lost. */
-  #emptyLog(): BlockLog {
-    return new BlockLog({ sql: "BEGIN", analysis: this.#session.router.analysis("BEGIN") });
-  }
-
   /** Fails the blocks that a rejected request would have begun, so that nothing autocommits. */
   declareFailed(): void {
-    this.#fail(this.#emptyLog());
-    this.#session.router.onError(true);
+    const { router } = this.#session;
+    this.#fail(new BlockLog({ sql: "BEGIN", analysis: router.analysis("BEGIN") }));
+    router.onError(true);
   }
 
   /** Call when no responses are pending. `isIdle`: no client message is waiting either. */
