@@ -118,7 +118,8 @@ const FIXES: { readonly [R in RouteReason]?: string } = {
   wrote_earlier: "Use read_consistency with disable_load_balance_on_write = transaction.",
   read_write_transaction:
     "Declare read-only transactions READ ONLY, or set load_balance_transactions = all.",
-  serializable: "Use REPEATABLE READ for read-only transactions, if that is sufficient.",
+  serializable:
+    "If REPEATABLE READ is sufficient for reports, use it with target=standby in pools_file.",
   query_pattern: "Check whether the pattern is too broad.",
   unreadable_catalogs: 'Look for "internal query failed" in the log.',
   retried: 'Look for "retrying a read" in the log.',

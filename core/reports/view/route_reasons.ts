@@ -117,10 +117,10 @@ export const REASON_TEXTS: { readonly [R in RouteReason | ProxyReason]: string }
   transaction_id: "It uses transaction IDs, which are local to each server.",
   backend_pid: "It refers to a backend process on this node.",
   snapshot_setting: "An exported snapshot can be imported only on the primary.",
-  one_snapshot: "The transaction uses a single snapshot, so it stays on one node.",
+  one_snapshot: "The transaction uses a single snapshot, so it stays on the primary or main node.",
   primary_only: "It works correctly only on the primary.",
   open_on_primary:
-    "Its transaction block must be on the primary, and it cannot run outside the block.",
+    "It must run in its transaction block, which needs the primary, as for an open portal.",
   exclusive_lock:
     "The transaction may hold an ACCESS EXCLUSIVE lock, for which the read would wait on a standby.",
   unreadable_catalogs: "The catalog lookup for its tables failed or is not permitted.",
