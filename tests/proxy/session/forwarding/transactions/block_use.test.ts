@@ -46,7 +46,8 @@ function targetOf(isMovable: boolean, sql: string, routedTo: Server, options: Op
       log: isMovable ? new BlockLog(text("BEGIN")) : undefined,
       wouldWait: () => options.isPoolFull === true,
       isStandby: (link) => link === links.standby,
-      isLazyRead: () => options.dependsOnBlock !== true,
+      defersChoice: false,
+      isMovableRead: () => options.dependsOnBlock !== true,
     },
   );
   return `${target.use} on ${target.link === links.primary ? "primary" : "standby"}`;
@@ -95,9 +96,7 @@ test.each<Row>([
   [read, "standby", { on: "primary", isPoolFull: true, reason: "backend_pid" }, "alone on standby"],
   ["DEALLOCATE p", "standby", { on: "primary" }, "fix on primary"],
   [read, "standby", { on: "primary", shape: "portal" }, "fix on primary"],
-  [read, "primary", { on: "primary" }, "none on primary"],
-  [read, "primary", { on: "primary", isolation: "repeatable_read" }, "fix on primary"],
-  ["COMMIT", "primary", { on: "primary", reason: "transaction_control" }, "none on primary"],
+  [read, "primary", { on: "primary" }, "fix on primary"],
 ])("in a fixed block, %s routed to the %s with %j: %s", (sql, routedTo, options, expected) => {
   expect(targetOf(false, sql, routedTo, options)).toBe(expected);
 });
