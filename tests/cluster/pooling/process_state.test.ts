@@ -144,7 +144,7 @@ describe("a custom setting that the client never made is undefined", () => {
 
   /** The last error, or else the last row. */
   async function outcomeIn(protocol: keyof typeof protocols, client: RawClient, sql: string[]) {
-    let outcome: (string | null | undefined)[] = [];
+    let outcome: readonly (string | null)[] = [];
     for (const requests of protocols[protocol](sql)) {
       client.send(...requests.flat());
       for (const _ of requests) {
