@@ -12,6 +12,7 @@ import {
 interface RoutedClient {
   /** Whether the client is in a transaction, or a running message may begin one. */
   readonly isPinnedToNode: boolean;
+  readonly session: { readonly lostNodes: ReadonlySet<NodeId> };
 }
 
 export class SessionCluster {
@@ -37,15 +38,18 @@ export class SessionCluster {
   }
 
   /**
-   * The state for the next decision. While the next primary is not known, the statements of a transaction
-   * wait for the old one.
+   * The state for the next decision. While the next primary is unknown, statements wait for the old
+   * one. After a restart, that can be the main node again before its role is known.
    */
   follow(): ClusterState {
     const { state } = this.#engine;
     if (state === this.state) return state;
     const moved = primaryOrMain(state) !== primaryOrMain(this.state);
-    const isOpen = !this.#acceptsAnyNode && settledPrimaryOrMain(state) === undefined;
-    if (moved && (isOpen || this.#client.isPinnedToNode)) return this.state;
+    const awaitsPrimary = !this.#acceptsAnyNode && settledPrimaryOrMain(state) === undefined;
+    const { primary } = this.state;
+    const hasLostPrimary = primary !== undefined && this.#client.session.lostNodes.has(primary);
+    if (awaitsPrimary && (moved || hasLostPrimary)) return this.state;
+    if (moved && this.#client.isPinnedToNode) return this.state;
     this.state = state;
     return state;
   }
