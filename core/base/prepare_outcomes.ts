@@ -16,6 +16,8 @@ const statementReasons = {
     "It has an enum label or an object name as a constant, omits a column of a domain, or its table has a composite column.",
   literal_required: "A parameter could change the meaning of one of its literals.",
   search_path: "A new table in an earlier schema of search_path could hide one of its tables.",
+  inexact_index:
+    "It could use an index of an extension's access method, such as hnsw, so its rows may depend on its plan.",
   plan_not_bounded: "Its generic plan could be much slower than a custom plan for some values.",
   slower: "It ran much slower prepared than unprepared.",
   check_failed: "The server did not prepare or explain it without an error or a notice.",

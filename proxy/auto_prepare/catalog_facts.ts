@@ -1,5 +1,6 @@
 /** The catalog queries of the plan check. They run with pg_catalog first in search_path. */
 import type { TypedColumn } from "../../core/sql/analysis/embedded_types.ts";
+import { exactAccessMethods, type InexactIndex } from "../../core/sql/analysis/exact_plans.ts";
 import type { IndexFacts } from "../../core/sql/analysis/plan_choices.ts";
 import { namesInIndex } from "../../core/sql/analysis/plan_conditions.ts";
 import { type ColumnType, limitedTypes } from "../../core/sql/analysis/value_limits.ts";
@@ -51,6 +52,37 @@ export const tableIndexes: FactsQuery<readonly IndexFacts[]> = {
       return { name, uniqueKeys, names: namesInIndex(definition) };
     });
   },
+};
+
+const EXACT_METHODS = Object.values(exactAccessMethods).join();
+
+/** Includes invalid indexes, which may be about to become valid. */
+export const inexactIndexes: FactsQuery<readonly InexactIndex[]> = {
+  lifetimeMs: 10_000,
+  sql: `
+    SELECT key, to_json(ARRAY(
+      SELECT json_build_object('name', relname, 'isOrderingOnly',
+        (SELECT bool_and(amoppurpose = 'o') FROM pg_amop WHERE amopmethod = relam) IS TRUE)
+      FROM pg_index, LATERAL (SELECT relname, relam FROM pg_class WHERE oid = indexrelid OFFSET 0) i
+      WHERE indrelid = c.oid AND relam NOT IN (${EXACT_METHODS})))
+    FROM ${TABLES}`,
+  parse: JSON.parse,
+};
+
+/**
+ * The names of the operators that an inexact index could serve, even if none exists yet. B-tree
+ * comparisons are omitted, since nearly all statements have one. The key is ignored.
+ */
+export const inexactOperators: FactsQuery<readonly string[]> = {
+  lifetimeMs: 10_000,
+  sql: `
+    SELECT key, to_json(ARRAY(
+      SELECT DISTINCT (SELECT oprname FROM pg_operator WHERE oid = member.amopopr)
+      FROM pg_amop member
+      WHERE amopmethod NOT IN (${EXACT_METHODS}) AND NOT EXISTS (
+        SELECT FROM pg_amop WHERE amopopr = member.amopopr AND amopmethod = ${exactAccessMethods.btree})))
+    FROM ${KEYS}`,
+  parse: JSON.parse,
 };
 
 /** The most common value of a column, alone and as an array. Null if pg_stats shows none. */

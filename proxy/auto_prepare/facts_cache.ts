@@ -3,6 +3,8 @@ import { GenerationalCache } from "../util/generational_cache.ts";
 import {
   commonValues,
   type FactsQuery,
+  inexactIndexes,
+  inexactOperators,
   intervalTypes,
   limitedColumns,
   tableIndexes,
@@ -51,6 +53,8 @@ class FactsCache<Value> {
 
 export const createFactsCaches = (clock: () => number) => ({
   indexes: new FactsCache(tableIndexes, clock),
+  inexactIndexes: new FactsCache(inexactIndexes, clock),
+  inexactOperators: new FactsCache(inexactOperators, clock),
   commonValues: new FactsCache(commonValues, clock),
   typeNames: new FactsCache(typeNames, clock),
   columns: new FactsCache(typedColumns, clock),

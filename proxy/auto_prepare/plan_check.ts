@@ -3,6 +3,11 @@ import { BackendRefused } from "../../core/auth/client.ts";
 import type { NotPreparable } from "../../core/base/prepare_outcomes.ts";
 import { embedsType } from "../../core/sql/analysis/embedded_types.ts";
 import {
+  hasOnlyExactNodes,
+  mayUseIndex,
+  usesOperator,
+} from "../../core/sql/analysis/exact_plans.ts";
+import {
   isWriteNode,
   type PlanNode,
   parsePlan,
@@ -116,7 +121,8 @@ async function judge(
   if (relations.some(({ mayBeHidden }) => mayBeHidden)) return "search_path";
 
   const plan = parsePlan(await transaction.explain(parameterTypes.length));
-  if (plan === undefined || planNodes(plan).some(isUnsupportedNode)) return "unsupported";
+  if (plan === undefined || !hasOnlyExactNodes(plan) || planNodes(plan).some(usesSystemTable))
+    return "unsupported";
 
   // The poll is about to find the new object, and the statement is then checked again.
   if (relations.some((each) => isMissing(model, each))) return "check_failed";
@@ -137,6 +143,7 @@ async function judge(
 
   const scanned = scannedTables(plan).map((table) => keyOfTable(table));
   if (scanned.length > SCANS_MAX) return "plan_not_bounded";
+  if (await mayBeInexact(check, plan, scanned)) return "inexact_index";
   const tables = await check.sizes.watch(transaction, [...new Set(scanned)]);
   if (tables === undefined) return "check_failed";
   const tablesVersion = versionOf(tables);
@@ -169,9 +176,24 @@ const isSystemSchema = (schema = ""): boolean =>
 const isUnsupportedRelation = ({ type, schema }: ResolvedRelation): boolean =>
   !["table", "view", "materialized view"].includes(type) || isSystemSchema(schema);
 
-const isUnsupportedNode = (node: PlanNode): boolean =>
-  node["Node Type"] === "Foreign Scan" ||
-  (node["Relation Name"] !== undefined && isSystemSchema(node.Schema));
+const usesSystemTable = (node: PlanNode): boolean =>
+  node["Relation Name"] !== undefined && isSystemSchema(node.Schema);
+
+/**
+ * Each connection makes its own plan, and plans again after CREATE INDEX. So this covers every plan
+ * that the statement could get, not only the one that was explained.
+ */
+async function mayBeInexact(
+  { transaction, caches }: Check,
+  plan: PlanNode,
+  tables: readonly string[],
+): Promise<boolean> {
+  if (tables.length === 0) return false;
+  const operators = await caches.inexactOperators.get(transaction, [""]);
+  if (usesOperator(plan, [...operators.values()].flat())) return true;
+  const indexes = await caches.inexactIndexes.get(transaction, tables);
+  return mayUseIndex(plan, [...indexes.values()].flat());
+}
 
 /** The model may omit ordinary tables. */
 const isMissing = (

@@ -1,5 +1,6 @@
 /** Compares a generic plan with the plans that the server makes for particular values. */
 import type { NotPreparable } from "../../core/base/prepare_outcomes.ts";
+import { hasOnlyExactNodes } from "../../core/sql/analysis/exact_plans.ts";
 import {
   GenericPlan,
   SMALL_PAGES_MAX,
@@ -11,7 +12,7 @@ import {
   relationOfNode,
   scannedTables,
 } from "../../core/sql/analysis/plan_tree.ts";
-import { type Constants, inlineParameters } from "../../core/sql/syntax/inline_parameters.ts";
+import { inlineParameters } from "../../core/sql/syntax/inline_parameters.ts";
 import { literal } from "../../core/sql/syntax/quoting.ts";
 import type { WatchedTable } from "../session/statements/plan_approval.ts";
 import { textValuesOf } from "./bound_values.ts";
@@ -42,6 +43,8 @@ export type ExplainedStatement = {
 
 /** Each costs one planning. */
 const COMMON_VALUES_MAX = 8;
+/** The server copies all sampled values once for each parameter. */
+const COPIED_SIZE_MAX = 16 * 1024 * 1024;
 
 /** Undefined if no value is expected to run much slower with the generic plan. */
 export async function comparePlans(
@@ -51,7 +54,7 @@ export async function comparePlans(
   const { transaction, sql, standardStrings, parameterTypes } = statement;
   const generic = new GenericPlan(statement.plan, await tableFactsOf(statement));
   if (generic.isUnbounded) return "plan_not_bounded";
-  // The variants have values in their text.
+  // The variants have a column's most common value in their text.
   if (statement.hidesValues) return generic.needsComparison ? "audited" : undefined;
   if (!generic.needsComparison && !sample.isSlow) return undefined;
 
@@ -59,15 +62,19 @@ export async function comparePlans(
   const limits = statement.limitParameters.map((number) => [number, "1"] as const);
   const common = await commonValuesOf(statement, generic);
   if (common.length > COMMON_VALUES_MAX) return "plan_not_bounded";
-  const variants = [
-    new Map([...limits, ...(await sampledConstants(statement, sample))]),
-    ...common.map((constant) => new Map([...limits, constant])),
-  ]
-    .filter(({ size }) => size > 0)
-    .map((constants) => inlineParameters(sql, constants, standardStrings));
-  const plans = (await transaction.explainVariants(variants, parameterTypes)).map(parsePlan);
-  const isHarmless = plans.every((plan) => plan !== undefined) && generic.matches(plans);
-  return isHarmless ? undefined : "plan_not_bounded";
+  const sampled = sampledValues(sample, parameterTypes);
+  const withLimits = sampled.size === 0 && limits.length > 0 ? [limits] : [];
+  const variants = [...withLimits, ...common.map((constant) => [...limits, constant])].map(
+    (constants) => inlineParameters(sql, new Map(constants), standardStrings),
+  );
+  const explained = [
+    ...(await transaction.explainVariants(variants, parameterTypes)),
+    ...(sampled.size > 0 ? [await explainSample(statement, new Map([...limits, ...sampled]))] : []),
+  ];
+  const plans = explained.map(parsePlan);
+  if (!plans.every((plan) => plan !== undefined)) return "plan_not_bounded";
+  if (!plans.every(hasOnlyExactNodes)) return "unsupported";
+  return generic.matches(plans) ? undefined : "plan_not_bounded";
 }
 
 async function tableFactsOf(
@@ -102,16 +109,24 @@ async function commonValuesOf({ transaction, caches }: ExplainedStatement, gener
   });
 }
 
-async function sampledConstants(
-  { transaction, caches, parameterTypes }: ExplainedStatement,
-  { values }: Sample,
-): Promise<Constants> {
-  if (values === undefined) return new Map();
+function sampledValues({ values }: Sample, types: readonly number[]): ReadonlyMap<number, string> {
+  const isUsable = values !== undefined && values.length * types.length <= COPIED_SIZE_MAX;
+  return isUsable ? textValuesOf(values, types) : new Map();
+}
+
+async function explainSample(
+  { transaction, caches, sql, standardStrings, parameterTypes }: ExplainedStatement,
+  sampled: ReadonlyMap<number, string>,
+): Promise<string> {
   const names = await caches.typeNames.get(transaction, parameterTypes.map(String));
-  return new Map(
-    [...textValuesOf(values, parameterTypes)].map(([number, value]) => [
-      number,
-      `${literal(value)}::${names.get(String(parameterTypes[number - 1]))}`,
-    ]),
-  );
+  const unknown = new Map<number, string>();
+  const values = parameterTypes.map((oid, index) => {
+    const [number, type] = [index + 1, `${names.get(String(oid))}`];
+    const value = sampled.get(number);
+    // A subquery hides the NULL from the planner.
+    if (value === undefined) unknown.set(number, `(SELECT $${number})::${type}`);
+    return value === undefined ? undefined : { value, type };
+  });
+  const variant = inlineParameters(sql, unknown, standardStrings);
+  return await transaction.explainCustom(variant, parameterTypes, values);
 }

@@ -3,7 +3,7 @@ import type { RelationName } from "../../core/sql/syntax/parse_tree.ts";
 import { quoteName } from "../../core/sql/syntax/quoting.ts";
 import { encodeFrontend, type FrontendMessage } from "../../core/wire/frontend.ts";
 import type { Backend } from "../server/backend.ts";
-import { pipelined, queryPipeline } from "../server/backend_query.ts";
+import { callFunction, pipelined, queryPipeline } from "../server/backend_query.ts";
 import { FINGERPRINT_SQL, parseFingerprint } from "./fingerprint.ts";
 
 export type ParseMessage = Extract<FrontendMessage, { kind: "Parse" }>;
@@ -18,7 +18,13 @@ export type ResolvedRelation = {
   readonly hasRowSecurity: boolean;
 };
 
+/** A parameter value in text format, and the name of its type. */
+export type TypedValue = { readonly value: string; readonly type: string };
+
 const STATEMENT = "pgpool_plan_check";
+/** Holds the parameter values of a custom plan, as a JSON array. */
+const VALUES_SETTING = "pgpool_plan_check.parameters";
+const SET_CONFIG_OID = 2078;
 const RESPONSE_TIMEOUT_MS = 10_000;
 const PG_CLASS_OID = 1259;
 
@@ -39,6 +45,7 @@ const checkSettings = setLocal({
   idle_in_transaction_session_timeout: "0",
   client_min_messages: "notice",
 });
+const useCustomPlan = setLocal({ plan_cache_mode: "force_custom_plan" });
 const useUtf8 = setLocal({ client_encoding: "UTF8" });
 /** Catalog statistics may be stale, and the client may have disabled index scans. */
 const catalogSettings = setLocal({
@@ -70,11 +77,22 @@ const quoteRelation = ({ schema, name }: RelationName): string =>
 const savepoint = pipelined("SAVEPOINT pgpool_catalog");
 const rollbackToSavepoint = pipelined("ROLLBACK TO pgpool_catalog");
 
-/** NULL leaves a generic plan as it is. EXECUTE keeps the SQL out of pg_stat_statements. */
-function explain(options: string, parameterCount: number): Uint8Array {
-  const values = parameterCount === 0 ? "" : `(${Array(parameterCount).fill("NULL")})`;
-  return pipelined(`EXPLAIN (${options}) EXECUTE ${STATEMENT}${values}`);
+/** EXECUTE keeps the SQL out of pg_stat_statements. */
+function explain(options: string, parameters: readonly string[]): Uint8Array {
+  const list = parameters.length === 0 ? "" : `(${parameters})`;
+  return pipelined(`EXPLAIN (${options}) EXECUTE ${STATEMENT}${list}`);
 }
+
+/** A generic plan ignores its parameters. */
+const nulls = (count: number): readonly string[] => Array(count).fill("NULL");
+
+const storedValue = (index: number): string =>
+  `pg_catalog.json_array_element_text(pg_catalog.current_setting('${VALUES_SETTING}')::pg_catalog.json, ${index})`;
+
+const replaceStatement = (sql: string, parameterTypes: readonly number[]) => [
+  close,
+  encodeFrontend({ kind: "Parse", statement: STATEMENT, sql, parameterTypes }),
+];
 
 /** `end` must follow any other call. */
 export class PlanTransaction {
@@ -114,7 +132,7 @@ export class PlanTransaction {
 
   /** Returns the generic plan of the prepared statement as JSON. */
   async explain(parameterCount: number): Promise<string> {
-    const { results } = await this.#send([explain("FORMAT JSON, VERBOSE", parameterCount)]);
+    const { results } = await this.#send([explain("FORMAT JSON, VERBOSE", nulls(parameterCount))]);
     return results[0]?.[0]?.[0] ?? "";
   }
 
@@ -126,12 +144,33 @@ export class PlanTransaction {
     if (variants.length === 0) return [];
     const { results } = await this.#send(
       variants.flatMap((sql) => [
-        close,
-        encodeFrontend({ kind: "Parse", statement: STATEMENT, sql, parameterTypes }),
-        explain("FORMAT JSON", parameterTypes.length),
+        ...replaceStatement(sql, parameterTypes),
+        explain("FORMAT JSON", nulls(parameterTypes.length)),
       ]),
     );
     return results.map((rows) => rows[0]?.[0] ?? "");
+  }
+
+  /**
+   * Returns the custom plan of this variant for a client's values, with NULL for the missing ones.
+   * No generic plan can be requested afterwards. The server could log values in SQL or in a Bind,
+   * so they are passed in a local setting.
+   */
+  async explainCustom(
+    sql: string,
+    parameterTypes: readonly number[],
+    values: readonly (TypedValue | undefined)[],
+  ): Promise<string> {
+    const json = JSON.stringify(values.map((each) => each?.value));
+    const assignment = [VALUES_SETTING, json, "true"];
+    await callFunction(this.#backend, SET_CONFIG_OID, assignment, RESPONSE_TIMEOUT_MS);
+    const parameters = values.map((each, i) => (each ? `${storedValue(i)}::${each.type}` : "NULL"));
+    const { results } = await this.#send([
+      useCustomPlan,
+      ...replaceStatement(sql, parameterTypes),
+      explain("FORMAT JSON", parameters),
+    ]);
+    return results.at(-1)?.[0]?.[0] ?? "";
   }
 
   async queryCatalog(sql: string, value: string) {

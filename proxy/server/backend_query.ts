@@ -106,6 +106,26 @@ export async function queryPipeline(
   return { results, parameterTypes, hasNotice };
 }
 
+/**
+ * Calls a function through the fast-path interface, whose arguments the server neither logs nor shows
+ * in its statistics. Fails like `queryRows`.
+ */
+export async function callFunction(
+  backend: Backend,
+  functionId: number,
+  values: readonly string[],
+  timeoutMs: number,
+): Promise<void> {
+  const call = encodeFrontend({
+    kind: "FunctionCall",
+    functionId,
+    argumentFormats: [],
+    arguments: values.map(encodeText),
+    resultFormat: 0,
+  });
+  await exchange(backend, call, timeoutMs);
+}
+
 const exchange = (backend: Backend, messages: Uint8Array, timeoutMs: number | undefined) =>
   new Promise<readonly Row[]>((resolve, reject) => {
     new RowReader(backend, resolve, reject).send(messages, timeoutMs);

@@ -48,12 +48,18 @@ export const isWriteNode = (node: PlanNode): boolean => node["Node Type"] === "M
 export const scannedTables = (plan: PlanNode): readonly RelationName[] =>
   planNodes(plan).flatMap((node) => (isWriteNode(node) ? [] : (relationOfNode(node) ?? [])));
 
+/** Such as `(SELECT $1)`. */
+const isScalarInitPlan = (node: PlanNode): boolean =>
+  node["Parent Relationship"] === "InitPlan" &&
+  node["Node Type"] === "Result" &&
+  node.Plans === undefined;
+
 const shapeOf = (node: PlanNode): unknown => [
   node["Node Type"],
   node["Join Type"] ?? node.Strategy,
   node["Relation Name"],
   node["Index Name"],
-  node.Plans?.map(shapeOf),
+  (node.Plans ?? []).filter((each) => !isScalarInitPlan(each)).map(shapeOf),
 ];
 
 /** Equal for plans that differ only in their estimates. */

@@ -13,7 +13,7 @@ import { openBackend } from "../../../proxy/server/backend_login.ts";
 import { queryRows } from "../../../proxy/server/backend_query.ts";
 import { bunTransport } from "../../../proxy/transport/bun.ts";
 import { eventually, Postgres, Scope } from "../harness/harness.ts";
-import { bind } from "../harness/messages.ts";
+import { type BoundValue, bind } from "../harness/messages.ts";
 import { cases, schema } from "./plan_check_cases.ts";
 
 const scope = new Scope();
@@ -23,7 +23,9 @@ let parser: StatementParser;
 let verifiedBefore: number;
 
 beforeAll(async () => {
-  primary = await Postgres.create(scope, { settings: { autovacuum: "off" } });
+  primary = await Postgres.create(scope, {
+    settings: { autovacuum: "off", shared_preload_libraries: "pg_stat_statements" },
+  });
   for (const sql of schema) await primary.sql(sql);
   parser = await StatementParser.load();
   verifiedBefore = Number(await primary.value("SELECT txid_current()"));
@@ -46,7 +48,7 @@ async function connect(server = primary, settings: Readonly<Record<string, strin
 
 let model: DatabaseModel | undefined;
 
-type Options = { checker?: PlanChecker; values?: readonly string[]; isSlow?: boolean };
+type Options = { checker?: PlanChecker; values?: readonly BoundValue[]; isSlow?: boolean };
 
 async function check(backend: Backend, sql: string, options: Options = {}) {
   const { checker = new PlanChecker(() => 0), values, isSlow = false } = options;
@@ -187,6 +189,38 @@ test("no value reaches a log that omits parameters", async () => {
   expect(await outcome(backend, "SELECT * FROM orders WHERE owner = $1", options)).toBe("audited");
   expect(await outcome(backend, "SELECT * FROM users WHERE id = $1", options)).toBe("approved");
   expect(primary.log()).not.toContain("987123654");
+});
+
+test("no sampled value reaches the log or pg_stat_statements", async () => {
+  await primary.sql(`CREATE EXTENSION pg_stat_statements SCHEMA private;
+    CREATE ROLE logged LOGIN IN ROLE app;
+    ALTER ROLE logged SET log_statement = 'all';
+    ALTER ROLE logged SET log_min_duration_statement = 0;
+    ALTER ROLE logged SET log_parameter_max_length_on_error = -1`);
+  using backend = await connect(primary, { user: "logged" });
+  const sql = "SELECT * FROM orders WHERE created::text <> $1 AND owner = $2 AND 1 / $3 > total";
+  const outcomeWith = (...values: string[]) => outcome(backend, sql, { values });
+  expect(await outcomeWith("secret", "987123654", "1")).toBe("approved");
+  expect(await outcomeWith("secret", "invalid", "1")).toBe("check_failed");
+  expect(await outcomeWith("secret", "987123654", "0")).toBe("check_failed");
+  await eventually(async () => primary.log().includes("division by zero"));
+  const statements = await primary.sql("SELECT query FROM private.pg_stat_statements");
+  expect(primary.log() + JSON.stringify(statements)).not.toMatch(/secret|987123654/);
+  const stored = "SELECT current_setting('pgpool_plan_check.parameters')";
+  expect(await queryRows(backend, stored)).toEqual([[""]]);
+});
+
+test("a parameter without a sampled value stays unknown to the planner", async () => {
+  using backend = await connect();
+  const sql = `SELECT * FROM orders o JOIN users u ON u.id = o.owner
+    WHERE o.id = ANY ($1) AND o.total <> ALL ($2) AND o.created > $3`;
+  const outcomeWith = (length: number) =>
+    outcome(backend, sql, {
+      values: [`{${Array.from({ length }, (_, i) => i)}}`, null, null],
+      isSlow: true,
+    });
+  expect(await outcomeWith(5)).toBe("approved");
+  expect(await outcomeWith(9000)).toBe("plan_not_bounded");
 });
 
 test("a sampled value stays text", async () => {

@@ -96,6 +96,36 @@ export const schema = [
   CREATE TABLE periods (plain interval day, list interval[], domain days DEFAULT '1', domains days[]);
   CREATE TABLE ruled (n int);
   CREATE RULE copy AS ON INSERT TO ruled DO ALSO INSERT INTO logged VALUES (NEW.n)`,
+  // Copies of built-in access methods stand in for those of extensions.
+  `CREATE OPERATOR <~> (FUNCTION = point_distance, LEFTARG = point, RIGHTARG = point);
+  CREATE OPERATOR shadow.<~> (FUNCTION = point_distance, LEFTARG = point, RIGHTARG = point);
+  CREATE ACCESS METHOD nearest TYPE INDEX HANDLER gisthandler;
+  CREATE OPERATOR CLASS nearest_ops DEFAULT FOR TYPE point USING nearest AS
+    OPERATOR 15 <~> (point, point) FOR ORDER BY float_ops,
+    FUNCTION 1 gist_point_consistent(internal, point, smallint, oid, internal),
+    FUNCTION 2 gist_box_union(internal, internal),
+    FUNCTION 3 gist_point_compress(internal),
+    FUNCTION 5 gist_box_penalty(internal, internal, internal),
+    FUNCTION 6 gist_box_picksplit(internal, internal),
+    FUNCTION 7 gist_box_same(box, box, internal),
+    FUNCTION 8 gist_point_distance(internal, point, smallint, oid, internal),
+    STORAGE box;
+  CREATE ACCESS METHOD sketch TYPE INDEX HANDLER hashhandler;
+  CREATE OPERATOR CLASS sketch_ops DEFAULT FOR TYPE int USING sketch AS
+    OPERATOR 1 =, FUNCTION 1 hashint4(int);
+
+  SET ROLE app;
+  CREATE TABLE places AS
+    SELECT n AS id, n / 4 AS tenant, point(n, n) AS location FROM generate_series(1, 5000) n;
+  ALTER TABLE places ADD PRIMARY KEY (id);
+  CREATE INDEX ON places (tenant);
+  CREATE INDEX ON places USING nearest (location);
+  CREATE INDEX ON places USING gist (location);
+  CREATE TABLE unindexed_places (location point);
+  CREATE VIEW distances AS SELECT id, tenant, location <~> point(0, 0) AS distance FROM places;
+  CREATE TABLE sketched (id int PRIMARY KEY, n int);
+  CREATE INDEX ON sketched USING sketch (n);
+  ANALYZE places`,
   "VACUUM ANALYZE tenants, users, orders, members, events, secured, parts, documents",
   `SET ROLE app;
   CREATE TABLE unanalyzed AS SELECT n AS id, n AS owner FROM generate_series(1, 10000) n;
@@ -158,6 +188,9 @@ export const cases: Readonly<Record<string, readonly string[]>> = {
     "SELECT * FROM tenants a JOIN tenants b ON b.id = $1 WHERE a.id = $2",
     "SELECT * FROM books b JOIN shelves s ON s.id = b.shelf WHERE s.name = $1",
     "SELECT * FROM shelves WHERE name = $1",
+    "SELECT * FROM places WHERE id = $1",
+    "SELECT * FROM places ORDER BY location <-> $1::point LIMIT 5",
+    "INSERT INTO sketched VALUES ($1, $2)",
     // These may read many rows, but so would a custom plan.
     "SELECT * FROM orders WHERE id > $1 ORDER BY id LIMIT $2",
     "SELECT * FROM orders ORDER BY id LIMIT 20 OFFSET $1",
@@ -199,6 +232,16 @@ export const cases: Readonly<Record<string, readonly string[]>> = {
     "SELECT * FROM members WHERE member = $1",
     "SELECT * FROM parts WHERE id = $1",
   ],
+  inexact_index: [
+    "SELECT * FROM places ORDER BY location <~> $1 LIMIT 5",
+    // The generic plans of the rest use no such index, but another plan could.
+    "SELECT * FROM places WHERE tenant = $1 ORDER BY location <~> $2 LIMIT 5",
+    "SELECT min(location <~> $2) FROM places WHERE tenant = $1",
+    "SELECT id FROM distances WHERE tenant = $1 ORDER BY distance LIMIT 5",
+    "SELECT * FROM unindexed_places ORDER BY location <~> $1 LIMIT 5",
+    "SELECT * FROM unindexed_places ORDER BY location OPERATOR(shadow.<~>) $1 LIMIT 5",
+    "SELECT * FROM sketched WHERE id = $1 AND n = $2",
+  ],
   user_type: ["INSERT INTO folded_domain (id) VALUES ($1)"],
   user_function: [
     "INSERT INTO folded (id) VALUES ($1)",
@@ -212,6 +255,7 @@ export const cases: Readonly<Record<string, readonly string[]>> = {
     "SELECT * FROM information_schema.tables WHERE table_name = $1",
     "SELECT * FROM relations WHERE oid = $1",
     "SELECT * FROM remote WHERE id = $1",
+    "SELECT * FROM tenants TABLESAMPLE SYSTEM (50) WHERE id = $1",
     "SELECT * FROM notes_id_seq",
     "INSERT INTO ruled VALUES ($1)",
   ],
