@@ -1,10 +1,13 @@
 /** What a pool knows about those that wait for its connections or hold them. */
 import type { Chooser } from "./connections/connection_choice.ts";
 import type { ServerConnection } from "./connections/server_connection.ts";
+import type { QueuePosition } from "./queue/queue_position.ts";
 import type { Waiter } from "./queue/wait_queue.ts";
 
 /** A lease that needs a connection. */
 export interface Borrower extends Waiter, Chooser {
+  /** Without one, each wait begins at the end of the queue. */
+  readonly position?: QueuePosition;
   /** Of the statement that waits for the connection or runs on it. Undefined if there is none. */
   readonly queryId?: string | undefined;
   /** Only the preferred connection will do, so it waits for that one if an internal query has it. */
@@ -22,8 +25,11 @@ export interface Borrower extends Waiter, Chooser {
   readonly awaitsBegin?: boolean;
   /** Leaves the queue. The session defers the BEGIN if it can, and otherwise waits again. */
   retryBegin?(): void;
-  /** Whether its running statement can be canceled and sent again without the client noticing. */
-  readonly isEvictable?: boolean;
+  /**
+   * Whether its running statement can be canceled and sent again without the client noticing. Undefined
+   * until the model of the catalogs is current.
+   */
+  readonly isEvictable?: boolean | undefined;
   /** Call before the statement can be canceled. `done` resolves to whether it was. */
   evict?(done: Promise<boolean>): void;
   onGranted(server: ServerConnection): void;

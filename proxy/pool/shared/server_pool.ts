@@ -44,7 +44,7 @@ export class ServerPool {
   readonly closer: ConnectionCloser;
   readonly waiters: Waiters;
   readonly waitFailures: WaitFailures;
-  readonly stalls: Pick<StallReserve, "isActive" | "stalledCount">;
+  readonly stalls: Pick<StallReserve, "isActive" | "stalledCount" | "owns">;
   readonly #stallReserve: StallReserve;
   readonly #claims: Claims;
   readonly #unsuited: UnsuitedWaiters;
@@ -207,6 +207,7 @@ export class ServerPool {
     this.#stallReserve.onReleased(server);
     const { lifeMs, waitMs } = this.#deps.limits();
     const now = this.#deps.clock();
+    holder.position?.onReleased(now);
     const isExpired = server.hasExpired(lifeMs, now);
     const isUsable = !isExpired && isReusable(server) && !this.abandoned.has(server);
     if (!isUsable || this.capacity.isExcess(server)) {
@@ -231,7 +232,7 @@ export class ServerPool {
     }
     if (claimant !== undefined) this.#claims.remove(server);
     this.#deps.watch(server);
-    waiters.remove(next, now);
+    waiters.grant(next, now);
     connections.transfer(server, next);
     this.#stallReserve.onGranted(server, next);
     next.onGranted(server);
@@ -283,11 +284,11 @@ export class ServerPool {
   }
 
   #tryGrant(borrower: Borrower, idleIndex: number): boolean {
-    const place = this.#stallReserve.ownsIdle ? this.waiters.placeOf(borrower) : undefined;
+    const isReserve = this.#stallReserve.ownsIdle;
     const server = this.#acquireIdle(borrower, idleIndex);
     if (server === undefined) return false;
-    this.waiters.remove(borrower, this.now);
-    this.#stallReserve.onGranted(server, borrower, place);
+    this.waiters.grant(borrower, this.now);
+    this.#stallReserve.onGranted(server, borrower, isReserve);
     borrower.onGranted(server);
     return true;
   }
@@ -297,7 +298,7 @@ export class ServerPool {
     const claimant = this.#claims.claimantOf(server);
     if (claimant === undefined) return;
     this.#claims.remove(server);
-    this.waiters.queue.add(claimant, this.now);
+    this.waiters.add(claimant);
     if (this.#stallReserve.isActive) this.#stallReserve.onWait(claimant);
     this.#serve();
   }
@@ -323,7 +324,6 @@ export class ServerPool {
     const limits = this.#deps.limits();
     const { now } = this;
     this.waitFailures.checkTimeouts(limits, now);
-    this.waiters.expireKeptPlaces(now);
     this.#stallReserve.sample(limits, now);
     if (this.connections.idleCount > 0 && this.waiters.queue.size > 0) this.#serve();
     this.growth.openWanted();

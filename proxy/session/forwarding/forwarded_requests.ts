@@ -32,6 +32,7 @@ import { SessionParts } from "./session_parts.ts";
 export class ForwardedRequests implements RequestHandler {
   /** Set after a stateless request, and cleared on any other message. */
   fastPath: FastPath | undefined;
+  transactionNumber = 0;
   readonly router: SessionRouter;
   readonly messages: ForwardedMessages;
   readonly #parts: SessionParts;
@@ -153,7 +154,7 @@ export class ForwardedRequests implements RequestHandler {
 
   fromClient(chunk: Uint8Array): void {
     this.router.fence?.onClientData();
-
+    if (!this.inTransaction && !this.isClientWaiting) this.transactionNumber++;
     if (this.router.isAdaptive && !this.isClientWaiting)
       balanceReads(this.#parts, this.#parts.stateless.learner);
     if (this.fastPath?.fromClient(chunk) === true) {
@@ -241,15 +242,15 @@ export class ForwardedRequests implements RequestHandler {
   }
 
   rejectWaiting(type: number, error: Uint8Array): boolean {
-    const { nodes, primaryLink, rejections, responses } = this.#parts;
+    const { block, nodes, primaryLink, rejections, responses } = this.#parts;
     const mayLackConnection = responses.empty && (primaryLink.lost || nodes.isPooled);
-    return mayLackConnection && rejections.waiting(type, error);
+    const isRejected = mayLackConnection && rejections.waiting(type, error);
+    if (isRejected) block.setIdle(true);
+    return isRejected;
   }
 
-  get isEvictable(): boolean {
-    return (
-      this.#parts.eviction?.blocksClient !== true && Eviction.linkOf(this.#parts) !== undefined
-    );
+  get isEvictable(): boolean | undefined {
+    return this.#parts.eviction?.blocksClient !== true && Eviction.isPossible(this.#parts);
   }
 
   evict(done: Promise<unknown>): void {

@@ -130,8 +130,13 @@ interface ClientEvents {
   readonly lastStatement?: StatementAnalysis | undefined;
   /** Also true if its BEGIN has no response yet. Correct without `catchUp`. */
   readonly isLastStatementInBlock?: boolean;
-  /** Whether the only pending request could be canceled and sent again unnoticed. */
-  readonly isEvictable?: boolean;
+  /** Increases when an idle client sends a request outside a transaction block. */
+  readonly transactionNumber?: number;
+  /**
+   * Whether the only pending request could be canceled and sent again unnoticed. Undefined if that
+   * depends on a model of the catalogs that is missing or outdated.
+   */
+  readonly isEvictable?: boolean | undefined;
   /**
    * Call before canceling that request, which then waits for a connection again. `done` resolves when
    * no cancel request can arrive any more: to false if there was none.

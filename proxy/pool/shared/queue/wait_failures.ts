@@ -46,9 +46,9 @@ export class WaitFailures {
     const { maxWaiting } = this.#deps.limits();
     // Stalled statements must not displace those that the reserve can serve.
     if (stalls.isAmongEligible(borrower, maxWaiting)) return;
-    // One that returns to its place is rejected only if that is beyond the limit.
-    const placeCount = waiters.hasKeptPlace(borrower) ? maxWaiting + waiters.internalCount : 0;
-    if (waiters.queue.leading(placeCount).includes(borrower)) return;
+    // One that returns to its position is rejected only if that is beyond the limit.
+    const allowed = waiters.queue.isReturning(borrower) ? maxWaiting + waiters.internalCount : 0;
+    if (waiters.queue.leading(allowed).includes(borrower)) return;
     if (borrower.canReject?.() !== true || !waiters.queue.has(borrower)) return;
     this.#remove(borrower, this.#deps.clock(), "rejections");
     borrower.refused(queueFull);
@@ -56,10 +56,11 @@ export class WaitFailures {
 
   /** Applies query_wait_timeout. */
   checkTimeouts(limits: PoolLimits, now: number): void {
-    if (limits.waitMs <= 0) return;
-    for (;;) {
-      const { first: borrower, since = now } = this.#deps.waiters.queue;
-      if (borrower === undefined || now - since < limits.waitMs) return;
+    const { queue } = this.#deps.waiters;
+    const hasExpired = (since = now) => now - since >= limits.waitMs;
+    if (limits.waitMs <= 0 || !hasExpired(queue.since)) return;
+    for (const borrower of queue.all()) {
+      if (!hasExpired(queue.sinceOf(borrower))) continue;
       this.#remove(borrower, now, "timeouts");
       borrower.refused(this.#timeoutError(limits));
     }

@@ -1,123 +1,150 @@
 /**
- * FIFO queue of connection waiters. With many clients nearly every query passes through it. A Map
- * would hash each entry twice and scan deleted entries to find the first.
+ * Connection waiters, in the order of their tickets. With many clients nearly every query passes through
+ * the queue. A Map would hash each entry twice and scan deleted entries to find the first.
  */
 
+/** Only the queue sets these. */
 export interface Waiter {
-  /** Absolute position, private to the queue. */
-  position?: number;
+  /** Absolute index in the FIFO, `RETURNING`, or `ABSENT`. */
+  index?: number;
+  ticket?: number;
+  /** The start of the wait. */
+  since?: number;
 }
 
+const ABSENT = -1;
+const RETURNING = -2;
 /** Minimum number of removed leading entries before compaction. */
 const REMOVED_MIN = 1024;
 
+const ticketOf = (waiter: Waiter | undefined): number => waiter?.ticket ?? Number.POSITIVE_INFINITY;
+const byTicket = (a: Waiter, b: Waiter): number => ticketOf(a) - ticketOf(b);
+
 export class WaitQueue<T extends Waiter> {
-  /** Removed entries are undefined. `#head` points to a live entry unless the queue is empty. */
-  #waiters: (T | undefined)[] = [];
-  /** Enqueue times. */
-  #times: number[] = [];
+  /**
+   * Tickets and times both ascend. Removed entries are undefined. `#head` points to a live entry unless
+   * there is none.
+   */
+  #fifo: (T | undefined)[] = [];
   #head = 0;
-  /** The position of the entry at index 0. */
+  /** The absolute index of the entry at index 0. */
   #dropped = 0;
-  /** The position at which `firstSince` continues. */
+  /** The absolute index at which `firstSince` continues. */
   #cursor = 0;
+  #lastTicket = 0;
+  /** The waiters that do not belong at the end of the FIFO, sorted by ticket. */
+  readonly #returning: T[] = [];
   size = 0;
 
   get first(): T | undefined {
-    return this.size === 0 ? undefined : this.#waiters[this.#head];
+    if (this.size === 0) return undefined;
+    const first = this.#fifo[this.#head];
+    if (this.#returning.length === 0) return first;
+    return ticketOf(first) < ticketOf(this.#returning[0]) ? first : this.#returning[0];
   }
 
-  /** Enqueue time of the oldest waiter. */
+  /** The start of the longest wait. */
   get since(): number | undefined {
-    return this.size === 0 ? undefined : this.#times[this.#head];
+    return this.size === 0 ? undefined : this.sinceExcept(undefined);
   }
 
-  /** Enqueue time of the oldest waiter that is not `excluded`. */
-  sinceExcept(excluded: ReadonlySet<T>): number | undefined {
-    if (excluded.size === 0) return this.since;
-    for (let at = this.#head; at < this.#waiters.length; at++) {
-      const waiter = this.#waiters[at];
-      if (waiter !== undefined && !excluded.has(waiter)) return this.#times[at];
+  /** The start of the longest wait of a waiter that is not `excluded`. */
+  sinceExcept(excluded: ReadonlySet<T> | undefined): number | undefined {
+    let since: number | undefined;
+    for (let at = this.#head; at < this.#fifo.length && since === undefined; at++) {
+      const waiter = this.#fifo[at];
+      if (waiter !== undefined && excluded?.has(waiter) !== true) since = waiter.since;
     }
-    return undefined;
+    for (let at = 0; at < this.#returning.length; at++) {
+      const waiter = this.#returning[at] as T;
+      if (excluded?.has(waiter) !== true)
+        since = Math.min(since ?? Number.POSITIVE_INFINITY, waiter.since as number);
+    }
+    return since;
   }
 
-  /** The waiter that was enqueued `offset` places after the first, unless it has left. */
+  /** The waiter that was enqueued `offset` places after the first, unless it has left or one has returned. */
   afterFirst(offset: number): T | undefined {
-    return this.#waiters[this.#head + offset];
+    return this.#returning.length === 0 ? this.#fifo[this.#head + offset] : undefined;
   }
 
-  /** The oldest waiter enqueued at or after `time`, except those that an earlier call skipped. */
+  /** The first waiter whose wait began at or after `time`, except those that an earlier call skipped. */
   firstSince(time: number): T | undefined {
-    const waiters = this.#waiters;
+    const fifo = this.#fifo;
     let at = Math.max(this.#head, this.#cursor - this.#dropped);
-    while (at < waiters.length && (waiters[at] === undefined || (this.#times[at] ?? 0) < time))
-      at++;
+    while (at < fifo.length && (fifo[at]?.since ?? Number.NEGATIVE_INFINITY) < time) at++;
     this.#cursor = this.#dropped + at;
-    return waiters[at];
+    for (const waiter of this.#returning)
+      if ((waiter.since as number) >= time && ticketOf(waiter) < ticketOf(fifo[at])) return waiter;
+    return fifo[at];
   }
 
-  /** Enqueue time; undefined if the waiter is not queued. */
+  /** The start of the wait; undefined if the waiter is not queued. */
   sinceOf(waiter: T): number | undefined {
-    const at = (waiter.position ?? -1) - this.#dropped;
-    return at >= 0 && this.#waiters[at] === waiter ? this.#times[at] : undefined;
+    return this.has(waiter) ? waiter.since : undefined;
   }
 
-  has(waiter: T): boolean {
-    return this.sinceOf(waiter) !== undefined;
+  has({ index = ABSENT }: T): boolean {
+    return index !== ABSENT;
+  }
+
+  /** Whether the waiter is queued ahead of its arrival. */
+  isReturning({ index }: T): boolean {
+    return index === RETURNING;
   }
 
   all(): T[] {
-    return this.#waiters.filter((waiter) => waiter !== undefined);
+    return this.leading(this.size);
   }
 
-  /** The oldest waiters. */
+  /** The first waiters. */
   leading(count: number): T[] {
     const found: T[] = [];
-    for (let at = this.#head; at < this.#waiters.length && found.length < count; at++) {
-      const waiter = this.#waiters[at];
+    for (let at = this.#head; at < this.#fifo.length && found.length < count; at++) {
+      const waiter = this.#fifo[at];
       if (waiter !== undefined) found.push(waiter);
     }
-    return found;
+    if (this.#returning.length === 0) return found;
+    return found.concat(this.#returning.slice(0, count)).sort(byTicket).slice(0, count);
   }
 
-  add(waiter: T, now: number): void {
-    waiter.position = this.#dropped + this.#waiters.length;
-    this.#waiters.push(waiter);
-    this.#times.push(now);
+  /** `waitedMs` counts as a part of this wait. */
+  add(waiter: T, ticket: number, now: number, waitedMs = 0): void {
+    waiter.ticket = ticket;
+    waiter.since = now - waitedMs;
     this.size++;
+    if (ticket > this.#lastTicket && waitedMs === 0) {
+      this.#lastTicket = ticket;
+      waiter.index = this.#dropped + this.#fifo.length;
+      this.#fifo.push(waiter);
+    } else this.#addReturning(waiter);
+  }
+
+  /** Separate, since a closure would make its caller allocate on every wait. */
+  #addReturning(waiter: T): void {
+    waiter.index = RETURNING;
+    const at = this.#returning.findLastIndex((each) => byTicket(each, waiter) <= 0) + 1;
+    this.#returning.splice(at, 0, waiter);
   }
 
   /** No-op if the waiter is not queued. */
   remove(waiter: T): void {
-    const waiters = this.#waiters;
-    const at = (waiter.position ?? -1) - this.#dropped;
-    if (at < 0 || waiters[at] !== waiter) return;
-    waiters[at] = undefined;
+    const { index = ABSENT } = waiter;
+    if (index === ABSENT) return;
+    waiter.index = ABSENT;
     this.size--;
-    while (this.#head < waiters.length && waiters[this.#head] === undefined) this.#head++;
-    if (this.#head >= REMOVED_MIN && this.#head * 2 >= waiters.length) this.#dropRemoved();
-  }
-
-  /** Returns a removed waiter to the position and enqueue time that it had. */
-  restore(waiter: T, position: number, since: number): void {
-    if (position < this.#dropped) {
-      const length = this.#dropped - position;
-      this.#waiters = [...Array.from({ length }, () => undefined), ...this.#waiters];
-      this.#times = [...Array.from({ length }, () => since), ...this.#times];
-      this.#dropped = position;
+    if (index === RETURNING) {
+      this.#returning.splice(this.#returning.indexOf(waiter), 1);
+      return;
     }
-    const at = position - this.#dropped;
-    waiter.position = position;
-    this.#waiters[at] = waiter;
-    this.#times[at] = since;
-    this.#head = Math.min(this.#head, at);
-    this.size++;
+    const fifo = this.#fifo;
+    fifo[index - this.#dropped] = undefined;
+    while (this.#head < fifo.length && fifo[this.#head] === undefined) this.#head++;
+    if (this.#head >= REMOVED_MIN && this.#head * 2 >= fifo.length) this.#dropRemoved();
   }
 
   #dropRemoved(): void {
-    this.#waiters = this.#waiters.slice(this.#head);
-    this.#times = this.#times.slice(this.#head);
+    this.#fifo = this.#fifo.slice(this.#head);
     this.#dropped += this.#head;
     this.#head = 0;
   }

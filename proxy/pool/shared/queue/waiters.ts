@@ -4,6 +4,7 @@ import type { WaitFailure } from "../../../stats/meter.ts";
 import type { Borrower } from "../borrower.ts";
 import type { ServerConnection } from "../connections/server_connection.ts";
 import { OverloadPolicy } from "./overload_policy.ts";
+import { nextTicket } from "./queue_position.ts";
 import { WaitQueue } from "./wait_queue.ts";
 
 /** A wait this long suggests that the holders will not release their connections soon. */
@@ -11,11 +12,6 @@ export const STALLED_MS = 2000;
 /** Matching settings let at most this many clients overtake a waiter, during its first `OVERTAKE_MS`. */
 export const OVERTAKERS_MAX = 16;
 const OVERTAKE_MS = 100;
-/** How long a place in the queue is kept. The absence counts toward query_wait_timeout. */
-const KEPT_PLACE_MS = 1000;
-
-export type Place = { readonly position: number; readonly since: number };
-type KeptPlace = Place & { readonly until: number };
 
 /** Called when a borrower leaves the queue, with or without a connection. */
 export type OnWaitEnded = (ms: number, failure?: WaitFailure) => void;
@@ -31,7 +27,6 @@ export class Waiters {
   readonly #urgent = new Set<Borrower>();
   /** The members of `queue` that serve no client. */
   readonly #background = new Set<Borrower>();
-  readonly #keptPlaces = new Map<Borrower, KeptPlace>();
   /** Waiters that are not statements, such as logins and background scans. */
   internalCount = 0;
 
@@ -64,38 +59,11 @@ export class Waiters {
   }
 
   add(borrower: Borrower): void {
-    const place = this.#keptPlaces.size > 0 ? this.#keptPlaces.get(borrower) : undefined;
-    if (place === undefined) this.queue.add(borrower, this.#clock());
-    else this.queue.restore(borrower, place.position, place.since);
+    const { position } = borrower;
+    this.queue.add(borrower, position?.ticket ?? nextTicket(), this.#clock(), position?.waitedMs);
     if (borrower.hasPriority) this.#priority.add(borrower);
     if (borrower.isInternal) this.internalCount++;
     if (borrower.isBackground) this.#background.add(borrower);
-  }
-
-  /** Undefined if the borrower is not waiting. */
-  placeOf(borrower: Borrower): Place | undefined {
-    const { position } = borrower;
-    const since = this.queue.sinceOf(borrower);
-    return position === undefined || since === undefined ? undefined : { position, since };
-  }
-
-  /** If the borrower returns soon after a rerouted wait or an eviction, it gets its place back. */
-  keepPlace(borrower: Borrower, place = this.placeOf(borrower)): void {
-    if (place === undefined) return;
-    this.#keptPlaces.set(borrower, { ...place, until: this.#clock() + KEPT_PLACE_MS });
-  }
-
-  forgetPlace(borrower: Borrower): void {
-    this.#keptPlaces.delete(borrower);
-  }
-
-  hasKeptPlace(borrower: Borrower): boolean {
-    return this.#keptPlaces.has(borrower);
-  }
-
-  expireKeptPlaces(now: number): void {
-    for (const [borrower, { until }] of this.#keptPlaces)
-      if (now >= until) this.#keptPlaces.delete(borrower);
   }
 
   /** Puts the borrower before all others. False if it is not waiting. */
@@ -105,12 +73,17 @@ export class Waiters {
     return true;
   }
 
+  /** Removes a borrower that gets a connection. */
+  grant(borrower: Borrower, now: number): void {
+    if (this.queue.isReturning(borrower)) borrower.position?.onGrantedEarly(now);
+    this.remove(borrower, now);
+  }
+
   /** No-op if the borrower is not waiting. */
   remove(borrower: Borrower, now: number, failure?: WaitFailure): void {
     const since = this.queue.sinceOf(borrower);
     if (since === undefined) return;
     this.queue.remove(borrower);
-    if (this.#keptPlaces.size > 0) this.#keptPlaces.delete(borrower);
     if (borrower.hasPriority) this.#priority.delete(borrower);
     if (this.#urgent.size > 0) this.#urgent.delete(borrower);
     if (borrower.isInternal) this.internalCount--;
@@ -124,10 +97,8 @@ export class Waiters {
     const since = this.queue.sinceOf(borrower);
     if (since !== undefined && !borrower.isInternal && !isRerouted)
       this.#overload.onWaitCanceled(now - since, now);
-    // Any other end of the wait gives up a kept place.
-    const place = isRerouted ? this.#keptPlaces.get(borrower) : undefined;
+    if (isRerouted) borrower.position?.onRerouted();
     this.remove(borrower, now);
-    if (place !== undefined) this.#keptPlaces.set(borrower, place);
   }
 
   /** The waiter that gets an idle connection. */
@@ -165,9 +136,9 @@ export class Waiters {
 
   /** Prefers a waiter with the connection's settings, which needs no setup. */
   #firstMatching({ state: { settings } }: ServerConnection, now: number): Borrower | undefined {
-    const { first, since = now } = this.queue;
-    if (first === undefined || first.settings === settings || now - since >= OVERTAKE_MS)
-      return first;
+    const { first } = this.queue;
+    if (first === undefined || first.settings === settings) return first;
+    if (now - (first.since as number) >= OVERTAKE_MS) return first;
     for (let offset = 1; offset <= OVERTAKERS_MAX; offset++) {
       const waiter = this.queue.afterFirst(offset);
       if (waiter?.settings === settings) return waiter;

@@ -3,13 +3,13 @@
  * pool's queue, which gets the normal connections in its usual order, so the reserve only shortens waits.
  *
  * Connections are interchangeable: one belongs to the reserve if all normal ones were leased when it was
- * granted. Its borrower keeps its place in the queue, and returns there if it is evicted.
+ * granted. Its borrower keeps its position in the queue, and returns there if it is evicted.
  */
 import type { Borrower } from "../borrower.ts";
 import type { PoolConnections } from "../connections/pool_connections.ts";
 import type { ServerConnection } from "../connections/server_connection.ts";
 import type { PoolLimits } from "../pool_limits.ts";
-import type { Place, Waiters } from "../queue/waiters.ts";
+import type { Waiters } from "../queue/waiters.ts";
 import { type Backoff, nextBackoff } from "./backoff.ts";
 import { type EvictionTarget, type LockChecks, LockEvictor } from "./lock_evictor.ts";
 import { StallTracker } from "./stall_tracker.ts";
@@ -26,6 +26,8 @@ type ReserveDeps = {
   onShrunk(): void;
 };
 
+type Wait = { readonly ticket: number; readonly since: number };
+
 /** After the backoff of a query ID, others go before the evicted borrower: they may need other rows. */
 const YIELD_MS = 100;
 
@@ -33,13 +35,13 @@ export class StallReserve {
   readonly evictor: Pick<LockEvictor, "check" | "maySignal" | "afterCheck">;
   readonly #deps: ReserveDeps;
   readonly #tracker = new StallTracker();
-  /** With the place that each borrower had in the queue. */
-  readonly #leased = new Map<ServerConnection, Place>();
+  /** With the ticket of each borrower, and the start of its wait. */
+  readonly #leased = new Map<ServerConnection, Wait>();
   /** The waiters that were eligible when last checked. Saves a scan of the queue on each release. */
   readonly #candidates = new Set<Borrower>();
   /** Of evicted borrowers. The tracker has those of their query IDs. */
-  readonly #backoffs = new WeakMap<Borrower, Backoff & { readonly position: number }>();
-  /** The position at which each borrower was last asked to defer its BEGIN. */
+  readonly #backoffs = new WeakMap<Borrower, Backoff & Pick<Wait, "ticket">>();
+  /** The ticket with which each borrower was last asked to defer its BEGIN. */
   readonly #deferredAt = new WeakMap<Borrower, number | undefined>();
 
   constructor(deps: ReserveDeps) {
@@ -59,6 +61,11 @@ export class StallReserve {
   /** These do not count toward the pool's normal size, even after the stall. */
   get leasedCount(): number {
     return this.#leased.size;
+  }
+
+  /** Whether this leased connection belongs to the reserve. */
+  owns(server: ServerConnection): boolean {
+    return this.#leased.has(server);
   }
 
   /** Whether all normal connections are leased, so that any idle one belongs to the reserve. */
@@ -111,10 +118,10 @@ export class StallReserve {
     return queryId === undefined || this.#tracker.mayUseReserve(queryId, now);
   }
 
-  /** A borrower has the same position until it waits for another request. */
+  /** A backoff ends with its transaction. */
   #backoffOf(borrower: Borrower): Backoff | undefined {
     const backoff = this.#backoffs.get(borrower);
-    return backoff?.position === borrower.position ? backoff : undefined;
+    return backoff?.ticket === borrower.ticket ? backoff : undefined;
   }
 
   /** Whether the borrower is eligible, and at most `max` waiters are. */
@@ -137,19 +144,17 @@ export class StallReserve {
   #deferBegin(borrower: Borrower): void {
     const { waiters } = this.#deps;
     if (!borrower.awaitsBegin || !waiters.queue.has(borrower)) return;
-    if (this.#deferredAt.get(borrower) === borrower.position) return; // the session could not defer it
-    this.#deferredAt.set(borrower, borrower.position);
-    waiters.keepPlace(borrower);
+    if (this.#deferredAt.get(borrower) === borrower.ticket) return; // the session could not defer it
+    this.#deferredAt.set(borrower, borrower.ticket);
     borrower.retryBegin?.();
   }
 
-  /** `place` is defined if the connection belongs to the reserve. */
-  onGranted(server: ServerConnection, borrower: Borrower, place?: Place): void {
+  onGranted(server: ServerConnection, borrower: Borrower, isReserve = false): void {
     if (!this.isActive) return;
-    if (place !== undefined) this.#leased.set(server, place);
-    const { queryId } = borrower;
+    const { queryId, ticket = 0, since = 0 } = borrower;
+    if (isReserve) this.#leased.set(server, { ticket, since });
     if (queryId !== undefined)
-      this.#tracker.onGranted(server, queryId, place !== undefined, this.#deps.clock());
+      this.#tracker.onGranted(server, queryId, isReserve, this.#deps.clock());
   }
 
   onReleased(server: ServerConnection): void {
@@ -172,9 +177,9 @@ export class StallReserve {
    */
   #promoteOldest(): boolean {
     let oldest: ServerConnection | undefined;
-    let first = this.#deps.waiters.queue.first?.position ?? Number.POSITIVE_INFINITY;
-    for (const [server, { position }] of this.#leased)
-      if (position < first) [oldest, first] = [server, position];
+    let first = this.#deps.waiters.queue.first?.ticket ?? Number.POSITIVE_INFINITY;
+    for (const [server, { ticket }] of this.#leased)
+      if (ticket < first) [oldest, first] = [server, ticket];
     return oldest !== undefined && this.#leased.delete(oldest);
   }
 
@@ -216,29 +221,29 @@ export class StallReserve {
 
   #evictionTargets(): readonly EvictionTarget[] {
     if (!this.isActive) return [];
-    return [...this.#leased].flatMap(([server, place]) => {
+    return [...this.#leased].flatMap(([server, wait]) => {
       const borrower = this.#deps.connections.holders.get(server);
       const sample = this.#tracker.sampleOf(server);
       if (sample?.acquireId !== server.acquireId || sample.queryId !== borrower?.queryId) return [];
-      if (borrower.isEvictable !== true) return [];
-      const begin = () => this.#beginEviction(server, borrower, place, sample.queryId);
-      return { server, sample, isSlow: this.#tracker.isSlow(sample.queryId), begin };
+      const { isEvictable } = borrower;
+      if (isEvictable === false) return [];
+      const begin = () => this.#beginEviction(server, borrower, wait, sample.queryId);
+      const isSlow = this.#tracker.isSlow(sample.queryId);
+      return { server, sample, isSlow, isConfirmed: isEvictable === true, begin };
     });
   }
 
-  #beginEviction(server: ServerConnection, borrower: Borrower, place: Place, queryId: string) {
-    const { waiters, clock } = this.#deps;
+  #beginEviction(server: ServerConnection, borrower: Borrower, wait: Wait, queryId: string) {
+    const { clock } = this.#deps;
     const done = Promise.withResolvers<boolean>();
-    // The error may arrive before the result of the check.
-    waiters.keepPlace(borrower, place);
     borrower.evict?.(done.promise);
     return (isCanceled: boolean) => {
       if (isCanceled) {
         const backoff = nextBackoff(this.#backoffOf(borrower), clock());
-        this.#backoffs.set(borrower, { ...backoff, position: place.position });
+        this.#backoffs.set(borrower, { ...backoff, ticket: wait.ticket });
         this.#tracker.onEvicted(server, queryId, clock());
-        waiters.keepPlace(borrower, place);
-      } else waiters.forgetPlace(borrower);
+        borrower.position?.onEvicted(clock() - wait.since);
+      }
       done.resolve(isCanceled);
     };
   }

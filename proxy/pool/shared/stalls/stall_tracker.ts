@@ -78,9 +78,13 @@ export class StallTracker {
   #sampleGrants(holders: Holders, now: number): void {
     const stalledInReserve = new Map<string, number>();
     for (const [connection, grant] of this.#grants) {
-      const isStalled = now - (this.#samples.get(connection)?.since ?? now) >= STALL_MS;
+      const sample = this.#samples.get(connection);
+      const isStalled = now - (sample?.since ?? now) >= STALL_MS;
       grant.hasStalled ||= isStalled;
-      if (holders.get(connection) === undefined) this.#grants.delete(connection);
+      // A block keeps a normal connection after SET LOCAL, with which quick blocks begin too.
+      const isLaterStatement = isStalled && !grant.isReserve && sample?.queryId !== grant.queryId;
+      if (holders.get(connection) === undefined || isLaterStatement)
+        this.#grants.delete(connection);
       else if (!grant.hasStalled && now - grant.at >= QUICK_AFTER_MS) this.onReleased(connection);
       else if (isStalled && grant.isReserve)
         stalledInReserve.set(grant.queryId, (stalledInReserve.get(grant.queryId) ?? 0) + 1);

@@ -3,6 +3,7 @@ import { expect, test } from "bun:test";
 import * as fc from "fast-check";
 import type { Borrower } from "../../../../proxy/pool/shared/borrower.ts";
 import { ServerConnection } from "../../../../proxy/pool/shared/connections/server_connection.ts";
+import { QueuePosition } from "../../../../proxy/pool/shared/queue/queue_position.ts";
 import { ServerPool } from "../../../../proxy/pool/shared/server_pool.ts";
 import type { Backend } from "../../../../proxy/server/backend.ts";
 import { noSettings } from "../../../../proxy/server/session_settings.ts";
@@ -18,7 +19,13 @@ function simulate(durationOf: (sql: string) => number, own = {}) {
     ...{ waitMs: 0, maxWaiting: 0, idleMs: 0, lifeMs: 0, checkMs: 0, ...own },
   };
   let [now, acquires, peak, opens] = [0, 0, 0, 0];
-  const server = { checks: 0, respond: async () => {}, errors: [] as string[] };
+  const server = {
+    checks: 0,
+    evictions: 0,
+    updateModel() {},
+    respond: async () => {},
+    errors: [] as string[],
+  };
   const pool = new ServerPool({
     ...{ limits: () => limits, clock: () => now, check: async () => true, watch() {}, cancel() {} },
     ...{ isServing: () => true, keepsMin: () => false, isStandby: () => false },
@@ -34,6 +41,8 @@ function simulate(durationOf: (sql: string) => number, own = {}) {
         for (const client of blocked) client.isCanceled = true;
         return new Set(blocked.map((each) => each.server?.backend.processId ?? 0));
       },
+      updateModel: async () => server.updateModel(),
+      onEvicted: () => server.evictions++,
       onError: ({ message }) => server.errors.push(message),
     },
     async open() {
@@ -49,13 +58,16 @@ function simulate(durationOf: (sql: string) => number, own = {}) {
 
   class Client implements Borrower {
     readonly settings = noSettings;
+    readonly position = new QueuePosition();
+    /** The number of statements in each transaction. Each releases its connection, as in a lazy block. */
+    blockLength = 1;
     isWaiting = false;
     server: ServerConnection | undefined;
     sql: string;
     /** A block runs this statement first, which takes one step. */
     opening: string | undefined;
     hasOpened = false;
-    isEvictable = true;
+    isEvictable: boolean | undefined = true;
     isCanceled = false;
     evictions = 0;
     startedAt = 0;
@@ -100,6 +112,8 @@ function simulate(durationOf: (sql: string) => number, own = {}) {
         this.completed++;
         pool.release(server);
       } else if (server === undefined && !this.isWaiting && this.completed < this.limit) {
+        const { completed, blockLength } = this;
+        this.position.onRequest(Math.floor(completed / blockLength), blockLength > 1);
         const idle = pool.tryAcquire(this);
         this.isWaiting = true;
         if (idle === undefined) pool.wait(this);
@@ -364,6 +378,53 @@ test("a transaction keeps its place in the queue when its BEGIN is deferred", as
   scene.start(3 * SIZE, () => "TABLE orders");
   await scene.pass(4100);
   expect(fewest(blocks)).toBe(1);
+});
+
+test("the statements of a transaction wait for one turn in the queue", async () => {
+  const scene = simulate((sql) => (sql === "TABLE users" ? STEP_MS : 200), { stallReserve: 0 });
+  for (let n = 0; n < 5 * SIZE; n++) {
+    scene.start(1, () => "TABLE orders");
+    await scene.pass(30);
+  }
+  const block = scene.start(1, () => "TABLE users", { blockLength: 10, limit: 20 });
+  await scene.pass(1600);
+  expect(fewest(block)).toBe(10);
+});
+
+test("transactions that never end do not starve new ones", async () => {
+  const scene = simulate(() => 100, { stallReserve: 0 });
+  scene.start(3 * SIZE, () => "TABLE orders", { blockLength: Infinity });
+  await scene.pass(1000);
+  const others = scene.start(2, () => "TABLE users");
+  await scene.pass(20_000);
+  expect(fewest(others)).toBeGreaterThanOrEqual(3);
+});
+
+test("query_wait_timeout applies to each statement of a transaction", async () => {
+  let isBlocked = false;
+  const scene = simulate(() => (isBlocked ? Infinity : 100), { waitMs: 1000, stallReserve: 0 });
+  scene.start(SIZE + 2, () => "TABLE orders");
+  const [block] = scene.start(1, () => "TABLE users", { blockLength: Infinity });
+  await scene.pass(1500);
+  expect([block?.errors, (block?.completed ?? 0) > 5]).toEqual([[], true]);
+  while (block?.server === undefined) await scene.pass(STEP_MS);
+  while (block.server !== undefined) await scene.pass(STEP_MS);
+  isBlocked = true;
+  await scene.pass(900);
+  expect(block.errors).toEqual([]);
+  await scene.pass(300);
+  expect(block.errors).toHaveLength(1);
+});
+
+test("a statement is not evicted until the model of the catalogs is current", async () => {
+  const scene = simulate(() => Infinity);
+  scene.start(SIZE + 1, () => "TABLE orders");
+  const [victim] = scene.start(1, () => "TABLE recent_orders", { isEvictable: undefined });
+  await scene.pass(1200);
+  expect([victim?.server !== undefined, scene.server.checks]).toEqual([true, 0]);
+  scene.server.updateModel = () => Object.assign(victim ?? {}, { isEvictable: true });
+  await scene.pass(500);
+  expect([victim?.evictions, scene.server.evictions]).toEqual([1, 1]);
 });
 
 test("stalled statements that reach max_waiting_clients do not displace quick ones", async () => {

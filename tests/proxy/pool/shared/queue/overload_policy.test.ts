@@ -13,7 +13,7 @@ function simulate(policy: OverloadPolicy | undefined, waitMaxMs = 0): readonly S
     for (let count = now < 20_000 ? 3 : Number(now % 20 === 0); count > 0; count--) {
       const statement = { at: now, timeoutMs: all.length % 100 === 0 ? Infinity : 1000 };
       all.push(statement);
-      queue.add(statement, now);
+      queue.add(statement, all.length, now);
     }
     for (const statement of queue.all().filter(({ at, timeoutMs }) => now - at >= timeoutMs)) {
       policy?.onWaitCanceled(now - statement.at, now);
@@ -59,6 +59,6 @@ test("occasional cancel requests keep FIFO order", () => {
   const policy = new OverloadPolicy();
   const queue = new WaitQueue<Waiter>();
   for (let now = 0; now <= 100_000; now += 5000) policy.onWaitCanceled(1000, now);
-  for (const at of [99_100, 100_000]) queue.add({}, at);
+  for (const at of [99_100, 100_000]) queue.add({}, at, at);
   expect(policy.next(queue, 100_000, 0)).toBeUndefined();
 });
