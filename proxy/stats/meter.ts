@@ -4,7 +4,7 @@
  */
 
 import type { PoolIsolation } from "../../core/reports/isolation/counts.ts";
-import { poolKey } from "../../core/reports/view/pool_usage.ts";
+import { noWaits, poolKey } from "../../core/reports/view/pool_usage.ts";
 import type {
   DatabaseTraffic,
   Histogram,
@@ -115,17 +115,26 @@ export class Meters implements TimesView {
   waitCounterOf(id: PoolId): WaitCounter {
     const key = poolKey(id);
     return (ms, failure) => {
-      // Created on first use, so that failed logins add no entries.
-      let totals = this.poolWaits.get(key);
-      if (totals === undefined) {
-        totals = { ...id, waits: 0, waitSeconds: 0, timeouts: 0, rejections: 0 };
-        this.poolWaits.set(key, totals);
-      }
+      const totals = this.#poolWaitsOf(id, key);
       totals.waits++;
       totals.waitSeconds += ms / 1000;
       if (failure !== undefined) totals[failure]++;
       add(this.of(id.database), TRAFFIC.waitMs, ms);
     };
+  }
+
+  countEviction(id: PoolId): void {
+    this.#poolWaitsOf(id, poolKey(id)).evictions++;
+  }
+
+  /** Created on first use, so that failed logins add no entries. */
+  #poolWaitsOf(id: PoolId, key: string) {
+    let totals = this.poolWaits.get(key);
+    if (totals === undefined) {
+      totals = { ...id, ...noWaits };
+      this.poolWaits.set(key, totals);
+    }
+    return totals;
   }
 
   /** `id` has no node: the work on all nodes is counted together. */

@@ -39,7 +39,7 @@ const traffic: DatabaseTraffic = {
 const pool = {
   ...{ node: nodeId(0), database: "app", user: "ann", clients: 1, connections: [] },
   ...{ size: 1, inUse: 1, pinned: 1, idle: 0, waiting: 0, longestWaitSeconds: 0 },
-  ...{ waits: 0, waitSeconds: 0, timeouts: 0, rejections: 0 },
+  ...{ waits: 0, waitSeconds: 0, timeouts: 0, rejections: 0, evictions: 0 },
 };
 
 const pinned: PooledClientView = {

@@ -235,6 +235,11 @@ function poolMetrics(view: AdminView, now: number): readonly Metric[] {
       "Statements rejected by max_waiting_clients",
       byPool(totals, "rejections"),
     ),
+    counter(
+      "pgpool_pool_evictions_total",
+      "Statements canceled in a lock wait on the stall reserve, and repeated later",
+      byPool(totals, "evictions"),
+    ),
     gauge(
       "pgpool_clients_pinned",
       "Pinned clients by reason",

@@ -176,6 +176,7 @@ const mergeTimes = (all: readonly TimesView[]): TimesView => ({
       waitSeconds: a.waitSeconds + b.waitSeconds,
       timeouts: a.timeouts + b.timeouts,
       rejections: a.rejections + b.rejections,
+      evictions: a.evictions + b.evictions,
     }),
   ),
   databases: mergeTraffic(all.map(({ databases }) => databases)),

@@ -13,6 +13,8 @@ export type PoolUsage = PoolWaits & {
   readonly longestWaitSeconds: number;
 };
 
+export const noWaits = { waits: 0, waitSeconds: 0, timeouts: 0, rejections: 0, evictions: 0 };
+
 export const poolKey = ({ server, node, database, user }: PoolId): string =>
   JSON.stringify([server, node, database, user]);
 
@@ -25,7 +27,7 @@ export function poolUsageOf(view: AdminView, now: number): readonly PoolUsage[] 
     const row = rows.get(key) ?? {
       ...{ server: id.server, node: id.node, database: id.database, user: id.user, size },
       ...{ inUse: 0, idle: 0, pinned: 0, waiting: 0, longestWaitSeconds: 0 },
-      ...(poolWaits.get(key) ?? { waits: 0, waitSeconds: 0, timeouts: 0, rejections: 0 }),
+      ...(poolWaits.get(key) ?? noWaits),
     };
     rows.set(key, row);
     return row;

@@ -172,6 +172,8 @@ export type PoolWaits = PoolId & {
   readonly timeouts: number;
   /** Statements that max_waiting_clients rejected. */
   readonly rejections: number;
+  /** Lock waits that pgpool canceled on the stall reserve, to repeat their statements later. */
+  readonly evictions: number;
 };
 
 /** `received` is bytes from clients, `sent` is bytes from servers. */

@@ -48,7 +48,7 @@ import { PoolConfig, templateLimits } from "./pool_config.ts";
 import type { PoolLimits } from "./pool_limits.ts";
 import { QueryWaitTimeout } from "./queue/acquire_errors.ts";
 import { ServerPool } from "./server_pool.ts";
-import { cancelLockWaits } from "./stalls/cancel_lock_waits.ts";
+import { lockChecksOf } from "./stalls/lock_checks.ts";
 
 export interface PoolingEngine extends OpeningEngine {
   readonly cancelGuard: CancelGuard;
@@ -251,12 +251,14 @@ export class UserPools {
         check: ({ backend }) => checkIdle(backend, deps.engine.config, deps.log),
         watch: (server) => this.#watch(node, server),
         cancel: ({ backend }) => deps.cancel(backend),
-        lockChecks: {
+        lockChecks: lockChecksOf({
+          node,
+          catalog: deps.engine.relcache.catalogOf(this.database),
+          log: deps.log,
           withConnection: (work) => this.#runLockCheck(node, work),
-          cancelLockWaits,
-          onError: ({ message: detail }) =>
-            deps.log.write("LOG", `could not evict lock waits on backend ${node}`, { detail }),
-        },
+          countEviction: () => meters.countEviction(id),
+          poolName: `user "${this.user}", database "${this.name}"`,
+        }),
       });
       this.#pools[node] = pool;
       this.#setLimits(node, pool);

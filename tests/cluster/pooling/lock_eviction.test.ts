@@ -5,6 +5,7 @@ import {
   cString,
   eventually,
   frame,
+  freePort,
   Pgpool,
   Postgres,
   RawClient,
@@ -28,11 +29,11 @@ beforeAll(async () => {
     CREATE TABLE items (id int, value text, order_id int DEFAULT -1 REFERENCES orders (id));
     CREATE TABLE carts (id int, value text);
     CREATE FUNCTION check_out() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
-      INSERT INTO orders VALUES (NEW.id, NEW.value); RETURN NULL;
-      EXCEPTION WHEN OTHERS THEN RETURN NULL; END $$;
+      INSERT INTO orders VALUES (NEW.id, NEW.value); RETURN NULL; END $$;
     CREATE TRIGGER check_out BEFORE INSERT ON carts FOR EACH ROW EXECUTE FUNCTION check_out();
     CREATE PROCEDURE place_order() LANGUAGE plpgsql AS $$ BEGIN
       INSERT INTO users VALUES (7); COMMIT; INSERT INTO orders VALUES (7); END $$;
+    CREATE TABLE invoices (id int GENERATED ALWAYS AS IDENTITY, order_id int REFERENCES orders (id));
     CREATE TABLE users (id int);
     GRANT ALL ON ALL TABLES IN SCHEMA public TO PUBLIC`);
   standby = await primary.createStandby();
@@ -72,7 +73,7 @@ async function start(own: Scope, config: object = {}, backends = [primary]) {
 
 const clearTables = () =>
   primary.sql(
-    "DELETE FROM items; DELETE FROM orders; DELETE FROM users; INSERT INTO orders VALUES (-1)",
+    "DELETE FROM items; DELETE FROM invoices; DELETE FROM orders; DELETE FROM users; INSERT INTO orders VALUES (-1)",
   );
 
 async function run(client: RawClient, protocol: Protocol, statements: readonly string[]) {
@@ -89,6 +90,11 @@ const waitingOnServer = async () =>
   );
 const evictionCount = (server = primary) =>
   server.log().split("canceling statement due to user request").length - 1;
+
+async function metric(port: number, name: string): Promise<number> {
+  const text = await (await fetch(`http://127.0.0.1:${port}/metrics`)).text();
+  return Number(new RegExp(`^pgpool_pool_${name}.*user="shop".* (\\d+)$`, "m").exec(text)?.[1]);
+}
 
 const setLocal = "SET LOCAL application_name = 'shop'";
 const setConfig = "SELECT set_config('app.tenant', '7', true)";
@@ -111,8 +117,8 @@ const openings = {
   "a shared lookup": [["BEGIN", setConfig, lookup], "current_setting('app.tenant')", "7"],
 } as const;
 
-/** A view, a partitioned table, a foreign key, and a trigger that catches errors. */
-const paths = ["recent_orders", "all_orders", "items", "carts"];
+/** A view, a partitioned table and a foreign key. */
+const paths = ["recent_orders", "all_orders", "items"];
 
 const setups = {
   "one server": {},
@@ -315,6 +321,8 @@ test("a statement that met a short lock does not wait for the end of the long on
 
 test.each([
   ["a procedure", [], "CALL place_order()"],
+  ["a write with a trigger", [], "INSERT INTO carts VALUES (7)"],
+  ["a write that has used a sequence", [], "INSERT INTO invoices (order_id) VALUES (-1)"],
   ["a block that has written", ["BEGIN", "INSERT INTO users VALUES (7)"], insert],
   ["a block with a snapshot", ["BEGIN ISOLATION LEVEL REPEATABLE READ", setConfig], insert],
 ])("%s is not evicted", async (_, opening, sql) => {
@@ -329,6 +337,57 @@ test.each([
   await unlock();
   await running;
   expect(evictionCount()).toBe(before);
+});
+
+test("each eviction is logged and counted", async () => {
+  await using own = new Scope();
+  const port = await freePort();
+  const before = evictionCount();
+  const { pgpool, client, untilEvicted, unlock } = await stall(own, [], { http_port: port });
+  const inserted = client.rows(insert);
+  await untilEvicted();
+  await unlock();
+  await inserted;
+  await eventually(async () => {
+    const logged = pgpool.log().split("evicted a statement that waited for a lock").length - 1;
+    return (await metric(port, "evictions_total")) === logged && logged >= evictionCount() - before;
+  });
+});
+
+test("statements are evicted if the lock precedes the pool's first statement", async () => {
+  await using own = new Scope();
+  const { holder, connect, connectAll } = await start(own);
+  const [other, victims] = [await connect(), await connectAll(SIZE + RESERVE + 1)];
+  await holder.rows("BEGIN; LOCK orders");
+  // Only the catalogs show that this function is built in.
+  const running = victims.map((victim, n) => victim.rows(`SELECT hashint4(id) FROM orders t${n}`));
+  await eventually(async () => (await waitingOnServer()) > SIZE);
+  await other.rows("TABLE users");
+  await holder.rows("COMMIT");
+  await Promise.all(running);
+});
+
+test("a block keeps a normal connection during a stall", async () => {
+  await using own = new Scope();
+  const port = await freePort();
+  const config = { max_db_connections: SIZE, http_port: port };
+  const { holder, connect, connectAll } = await start(own, config);
+  const [first, client, victims] = [await connect(), await connect(), await connectAll(SIZE)];
+  await run(first, "query", ["BEGIN", "INSERT INTO users VALUES (1)"]);
+  await holder.rows("BEGIN; LOCK orders");
+  const running = victims.slice(1).map((victim) => victim.rows("TABLE orders"));
+  await eventually(async () => (await waitingOnServer()) === SIZE - 1);
+  // It returns once the stall has begun.
+  await client.rows("BEGIN");
+  const block = (async () => {
+    for (const sql of [setLocal, "SAVEPOINT s", lookup, "COMMIT"]) await client.rows(sql);
+  })();
+  running.push(...victims.slice(0, 1).map((victim) => victim.rows("TABLE orders")));
+  await eventually(async () => (await metric(port, "waiting_clients")) === 2);
+  await Promise.all([first.rows("COMMIT"), block]);
+  await holder.rows("COMMIT");
+  await Promise.all(running);
+  expect(await primary.value("SELECT count(*) FROM users")).toBe("1");
 });
 
 test("without the privilege to cancel, the statement waits on the server", async () => {

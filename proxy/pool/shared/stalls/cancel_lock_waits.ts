@@ -1,4 +1,4 @@
-/** Cancels those of some server processes that wait for a lock. */
+/** Cancels those of some server processes that wait for a lock and have used no sequence. */
 import { inOwnTransaction } from "../../../catalog/catalog_read.ts";
 import type { Backend } from "../../../server/backend.ts";
 import { queryRows } from "../../../server/backend_query.ts";
@@ -16,9 +16,13 @@ export async function cancelLockWaits(backend: Backend, pids: number[]): Promise
   // CASE fixes the evaluation order. pg_stat_activity would read all wait events before the first signal,
   // which leaves more time for a process to get its lock and commit.
   // Behind another pooler, the IDs do not identify server processes.
+  // A rollback does not undo nextval(), which locks its sequence until the transaction ends.
   const sql = `SET LOCAL ROLE NONE;
   SELECT target FROM unnest(ARRAY[${pids}]) AS target
-  WHERE CASE WHEN pg_backend_pid() = ${backend.processId} AND EXISTS (
+  WHERE CASE WHEN pg_backend_pid() <> ${backend.processId} OR target = ANY (ARRAY(
+    SELECT pid FROM pg_locks WHERE pid IN (${pids}) AND granted AND mode = 'RowExclusiveLock'
+      AND (SELECT relkind FROM pg_class WHERE oid = relation) = 'S'
+  )) THEN false WHEN EXISTS (
     SELECT FROM pg_stat_get_activity(target)
     WHERE wait_event_type = 'Lock' AND wait_event IN (${LOCK_TYPES})
   ) THEN pg_cancel_backend(target) END`;

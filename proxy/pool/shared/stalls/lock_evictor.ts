@@ -16,17 +16,22 @@ const RETRY_AFTER_ERROR_MS = 2000;
 export interface LockChecks {
   /** Runs `work` soon, even if the pool is exhausted. */
   withConnection(work: (backend: Backend) => Promise<void>): Promise<void>;
+  /** Brings the model of the catalogs up to date. A background poll may find no free connection. */
+  updateModel(backend: Backend): Promise<void>;
   /** See `cancelLockWaits`. */
   cancelLockWaits(backend: Backend, pids: number[]): Promise<ReadonlySet<number>>;
+  onEvicted(pid: number, queryId: string): void;
   onError(error: Error): void;
 }
 
-/** An evictable statement on a connection of the reserve. */
+/** A statement that may be evictable, on a connection of the reserve. */
 export interface EvictionTarget {
   readonly server: ServerConnection;
   readonly sample: Sample;
   /** It stalled or was evicted the last time. */
   readonly isSlow: boolean;
+  /** Whether a current model of the catalogs shows that it reaches no stored code. */
+  readonly isConfirmed: boolean;
   /** Prepares for a cancel. The result must be called with whether the statement was canceled. */
   begin(): (isCanceled: boolean) => void;
 }
@@ -75,11 +80,15 @@ export class LockEvictor {
   }
 
   async #evict(backend: Backend): Promise<void> {
-    const now = this.#deps.clock();
+    const { checks, clock } = this.#deps;
+    await checks.updateModel(backend);
+    const now = clock();
     const due = this.#dueTargets();
     for (const { sample } of due)
       this.#nextCheckAt.set(sample, now + Math.min(now - sample.since, CHECK_INTERVAL_MAX_MS));
-    const targets = due.filter(({ server }) => isSameServer(server.backend, backend));
+    const targets = due.filter(
+      ({ server, isConfirmed }) => isConfirmed && isSameServer(server.backend, backend),
+    );
     if (targets.length === 0) return;
 
     for (const { server } of targets) this.#signaled.set(server, undefined);
@@ -87,7 +96,10 @@ export class LockEvictor {
     const pids = targets.map(({ server }) => server.backend.processId);
     let canceled: ReadonlySet<number> = new Set(pids);
     try {
-      canceled = await this.#deps.checks.cancelLockWaits(backend, pids);
+      canceled = await checks.cancelLockWaits(backend, pids);
+      for (const { server, sample } of targets)
+        if (canceled.has(server.backend.processId))
+          checks.onEvicted(server.backend.processId, sample.queryId);
     } catch (error) {
       // Without a response, the signals may still arrive.
       if (error instanceof BackendRefused) canceled = new Set();

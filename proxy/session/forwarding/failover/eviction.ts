@@ -3,9 +3,10 @@
  * is sent again later, and the client sees neither.
  */
 
+import { isRepeatable } from "../../../catalog/repeatable_statements.ts";
 import { isReplayable } from "../../../routing/local_settings.ts";
 import { looksStateless } from "../../protocol/effects.ts";
-import type { NodeLink, PendingResponse } from "../../protocol/pending_response.ts";
+import type { NodeLink } from "../../protocol/pending_response.ts";
 import { isCancelRequest } from "../../protocol/server_frames.ts";
 import type { InternalQueries } from "../internal_queries/internal_queries.ts";
 import { analysisOfPending } from "../responses/pending_statements.ts";
@@ -34,20 +35,23 @@ export class Eviction {
     this.#session = session;
   }
 
-  /** The node of the only pending request, if a rollback undoes all that it does. */
-  static linkOf(session: EvictionContext): NodeLink | undefined {
+  /** See `RequestHandler.isEvictable`. */
+  static isPossible(session: EvictionContext): boolean | undefined {
     const { ports, responses, router, stateLevel } = session;
     const link = responses.nextToRespond;
-    if (link === undefined || link.connection !== "open" || stateLevel === "state")
-      return undefined;
-    if (ports.leases === undefined || responses.requestsOf(link) > 1) return undefined;
-    if (undoableRequests(session, link) === undefined) return undefined;
-    const isUndoable = (pending: PendingResponse) => {
-      const analysis = analysisOfPending(pending);
-      if (analysis === undefined || isReplayable(analysis, router.transaction)) return true;
-      return looksStateless(analysis) && router.stateless.areStateless(analysis.userFunctions);
-    };
-    return [...link.queue].every(isUndoable) ? link : undefined;
+    if (link === undefined || link.connection !== "open" || stateLevel === "state") return false;
+    if (ports.leases === undefined || responses.requestsOf(link) > 1) return false;
+    if (undoableRequests(session, link) === undefined) return false;
+    const pending = [...link.queue];
+    if (pending.some(({ kind }) => kind === "FunctionCall")) return false;
+    const statements = pending.flatMap((each) => analysisOfPending(each) ?? []);
+    if (!statements.every((each) => isReplayable(each, router.transaction) || looksStateless(each)))
+      return false;
+    const source = router.catalog.model.sourceOn(link.id);
+    const { model } = source;
+    if (source.wasRefused || source.unreadable !== undefined) return false;
+    if (model === undefined || source.confirmedChanges() !== "none") return undefined;
+    return statements.every((each) => isRepeatable(model, each));
   }
 
   /** Whether the client's next message must wait. */
@@ -62,7 +66,7 @@ export class Eviction {
 
   /** `done` resolves to true if the statement was canceled. */
   begin(done: Promise<unknown>): void {
-    this.#link = Eviction.linkOf(this.#session);
+    this.#link = this.#session.responses.nextToRespond;
     this.#isInFlight = true;
     const onDone = (isCanceled: unknown) =>
       this.#session.ports.soon(() => {

@@ -5,6 +5,7 @@ import {
   mergedView,
   type WorkerReport,
 } from "../../../../core/reports/view/merged_view.ts";
+import { noWaits } from "../../../../core/reports/view/pool_usage.ts";
 import type { ServerPoolView } from "../../../../core/reports/view/view.ts";
 import { busy, view, waiting } from "../views.ts";
 
@@ -69,6 +70,13 @@ test("the clients of several workers are shown as those of one pgpool", () => {
     waitingCount: 2,
     origins: [{ user: "ann", count: 5, waiting: 2 }],
   });
+});
+
+test("evictions are summed over running and exited workers", () => {
+  const waits = { database: "app", user: "ann", ...noWaits, evictions: 3 };
+  const own = report({ times: { ...report({}).times, poolWaits: new Map([["pool", waits]]) } });
+  const { poolWaits } = mergedView(view, [exitedWorkersReport([own]), own]).times();
+  expect(poolWaits.get("pool")?.evictions).toBe(6);
 });
 
 test("fence waits are summed over running and exited workers", () => {
