@@ -18,7 +18,7 @@ import { ForwardedRequests } from "./forwarding/forwarded_requests.ts";
 import type { ForwardingOptions } from "./forwarding/session_parts.ts";
 import { ClientStream } from "./handler/client_stream.ts";
 import { internalError } from "./handler/guarded.ts";
-import { startIdleTimers, stopIdleTimers } from "./handler/idle_timeouts.ts";
+import { ServerIdleTimers } from "./handler/idle_timeouts.ts";
 import type { Observer, SessionEnd, SessionPorts } from "./handler/ports.ts";
 import type { HandledSession, Releasable, RequestHandler } from "./handler/request_handler.ts";
 import type { NodeWait } from "./native/node_wait.ts";
@@ -51,6 +51,7 @@ export class Session implements HandledSession {
   readonly router: SessionRouter;
   readonly stream: ClientStream;
   readonly admission: StatementAdmission;
+  readonly idleTimers = new ServerIdleTimers(this);
   #stateFlags: SessionStateFlags;
   /** How the session will end when the nodes have finished what they are doing. */
   #pendingEnd: SessionEnd | undefined;
@@ -155,6 +156,7 @@ export class Session implements HandledSession {
   fromClient(chunk: Uint8Array): void {
     try {
       this.requests.fromClient(chunk);
+      if (this.stream.hasUnhandled) this.idleTimers.onStalled();
     } catch (error) {
       this.fail(error);
     }
@@ -346,20 +348,6 @@ export class Session implements HandledSession {
       this.fail(error);
     }
   }
-
-  /** Called once a second. `wasActive`: the client has sent data since the last call. */
-  adjustIdleTimers(wasActive: boolean): void {
-    if (this.ended || !this.requests.mayHaveIdleNodes) return;
-    // A hung node may never respond to the internal Sync, which is not client activity.
-    if (this.#idleTimers === "restarted" && !wasActive) return;
-    if (this.#idleTimers === "restarted") this.#idleTimers = "running";
-    if (this.busy || (wasActive && this.inTransaction)) {
-      const stop = () => stopIdleTimers(this.requests, this.stream.isMidMessage);
-      if (this.run(stop) === true) this.#idleTimers = "stopped";
-    } else if (this.#idleTimers === "stopped" && this.run(() => startIdleTimers(this.requests)))
-      this.#idleTimers = "restarted";
-  }
-  #idleTimers: "running" | "stopped" | "restarted" = "running";
 
   // ---------------------------------------------------------------- handler callbacks
 

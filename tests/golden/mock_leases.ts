@@ -74,6 +74,7 @@ export class MockLeases {
       terminate(error) {
         throw error;
       },
+      isHeld: (id) => this.#lent.has(id),
       isFree: (id) => !this.#lent.has(id) && !this.#lost.has(id),
       inspectNow() {},
 

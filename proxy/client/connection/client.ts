@@ -234,7 +234,7 @@ export class Client implements SessionOwner, PoolClient, NoticeRecipient {
   tick(live: readonly NodeId[]): void {
     const { session, idle, cluster } = this;
     session.tick();
-    session.adjustIdleTimers(idle.tick());
+    session.idleTimers.tick(idle.tick(), this.input.isPaused);
     const isLongIdle =
       cluster.process.coarseNow - idle.lastReceivedAt >= REQUEST_CACHE_TTL_MS && !session.busy;
     if (isLongIdle) session.requests.clearRequestCache();

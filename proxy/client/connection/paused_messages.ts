@@ -55,7 +55,10 @@ export class PausedMessages {
   tryBuffer(chunk: Uint8Array): boolean {
     if (this.isEmpty && this.#mayResume) return false;
     const { conn, session, meter } = this.#client;
-    if (this.isEmpty) this.since = this.#clock();
+    if (this.isEmpty) {
+      this.since = this.#clock();
+      session.idleTimers.onPaused();
+    }
     this.#chunks.push(new Uint8Array(chunk));
     const bytes = Buffer.concat(this.#chunks);
     if (endsWithTerminate(bytes) && !session.stream.hasPartialMessage) {

@@ -115,6 +115,8 @@ export class ActivityTimer {
   tick(activity: Activity, timeouts: Timeouts): PgpoolError | undefined {
     const now = this.#clock();
     this.#runningSince = activity === "running" ? (this.#runningSince ?? now) : undefined;
+    // A request may end with a response that `onMessage` ignores, or with none.
+    if (activity !== "idle") this.#lastActiveAt = now;
     const idleSince = activity === "idle" ? this.#lastActiveAt : undefined;
     this.remainingMs = Infinity;
     const check = (name: TimeoutName, since: number | undefined, limitMs = 0) => {

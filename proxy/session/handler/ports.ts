@@ -127,6 +127,8 @@ export interface PooledConnections {
   acquire(link: NodeLink | undefined): boolean;
   /** Whether a statement waits for a connection. */
   readonly isWaiting?: boolean;
+  /** Whether the client awaits a response, also to a message that PAUSE holds back. */
+  readonly isClientWaiting?: boolean;
   /** The waiting statement may end those that fill the pool, so it must not wait for them. */
   expedite?(): void;
   /**
@@ -150,6 +152,8 @@ export interface PooledConnections {
   discardSequenceValues?(): void;
   /** Whether the statement runs only on a connection that the client keeps until it disconnects. */
   isDedicated?(analysis: StatementAnalysis): boolean;
+  /** Whether the session has a connection to this node. */
+  isHeld?(node: NodeId): boolean;
   /** Whether the session has no connection to this node, and waits for none. */
   isFree(node: NodeId): boolean;
   /** Whether the session has no connection to this node, and its pool is full. */
@@ -162,7 +166,7 @@ export interface PooledConnections {
   /** A promise while old values are refreshed. Undefined if they cannot be read. */
   blockDefaults(): BlockDefaults | Promise<BlockDefaults | undefined> | undefined;
   terminate(error: PgpoolError): void;
-  /** Whether the node's pool protects quick statements from stalled ones at the moment. */
+  /** Whether the node's stall reserve is active, and the client has none of the pool's normal connections. */
   isStalled?(node: NodeId): boolean;
   /** Whether the node's pool must see a transaction's first statement before it grants a connection. */
   needsFirstStatement?(link: NodeLink): boolean;

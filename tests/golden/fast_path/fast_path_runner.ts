@@ -37,7 +37,7 @@ function receiveDirect(fixture: Fixture, id: number): void {
 export const events = {
   nothing() {},
   tick: (fixture) => fixture.session.tick(),
-  "a check of the idle timers": (fixture) => fixture.session.adjustIdleTimers(true),
+  "a check of the idle timers": (fixture) => fixture.session.idleTimers.tick(true, false),
   "some time": (fixture) => fixture.advanceTime(),
   "the primary's answer": (fixture) => receiveDirect(fixture, 0),
   "the standby's answer": (fixture) => receiveDirect(fixture, 1),

@@ -74,7 +74,7 @@ function runScenario(fixture: Fixture, script: Script, moves: readonly number[])
     const actor = move % (2 + 3 * nodes.length);
     const much = 1 + Math.floor(move / (2 + 3 * nodes.length));
     const node = nodes[Math.floor((actor - 2) / 3)];
-    if (move % 5 === 0) fixture.session.adjustIdleTimers(move % 2 === 0);
+    if (move % 5 === 0) fixture.session.idleTimers.tick(move % 2 === 0, false);
     if (actor === 0) clientSends(much);
     else if (actor === 1) fixture.clientFull(!client.full);
     else if (node === undefined) throw new Error(`nobody is actor ${actor}`);

@@ -2,7 +2,7 @@
 
 import { PgpoolError } from "../../../../core/base/errors.ts";
 import { clampDelay } from "../../../../core/base/timer.ts";
-import type { BlockDefaults } from "../../handler/ports.ts";
+import type { BlockDefaults, PooledConnections } from "../../handler/ports.ts";
 
 class BlockTimeout extends PgpoolError {
   override readonly sqlstate: string;
@@ -14,27 +14,31 @@ class BlockTimeout extends PgpoolError {
   }
 }
 
+type TimedClient = Pick<PooledConnections, "isClientWaiting" | "terminate">;
 type Timer = ReturnType<typeof setTimeout>;
+
+const startTimer = (ms: number, onTimeout: () => void): Timer | undefined =>
+  ms === 0 ? undefined : setTimeout(onTimeout, clampDelay(ms));
 
 export class BlockTimers {
   readonly defaults: BlockDefaults;
-  readonly #terminate: (error: PgpoolError) => void;
+  readonly #client: TimedClient;
   readonly #total: Timer | undefined;
   #idle: Timer | undefined;
 
   /** The client is idle. */
-  constructor(defaults: BlockDefaults, terminate: (error: PgpoolError) => void) {
+  constructor(defaults: BlockDefaults, client: TimedClient) {
     this.defaults = defaults;
-    this.#terminate = terminate;
-    this.#total = this.#start(defaults.totalTimeoutMs, "transaction timeout", "25P04");
+    this.#client = client;
+    this.#total = startTimer(defaults.totalTimeoutMs, () =>
+      client.terminate(new BlockTimeout("transaction timeout", "25P04")),
+    );
     this.setIdle(true);
   }
 
   setIdle(isIdle: boolean): void {
     clearTimeout(this.#idle);
-    this.#idle = isIdle
-      ? this.#start(this.defaults.idleTimeoutMs, "idle-in-transaction timeout", "25P03")
-      : undefined;
+    this.#idle = isIdle ? startTimer(this.defaults.idleTimeoutMs, this.#onIdleTimeout) : undefined;
   }
 
   stop(): void {
@@ -42,8 +46,9 @@ export class BlockTimers {
     clearTimeout(this.#total);
   }
 
-  #start(ms: number, cause: string, sqlstate: string): Timer | undefined {
-    if (ms === 0) return undefined;
-    return setTimeout(() => this.#terminate(new BlockTimeout(cause, sqlstate)), clampDelay(ms));
-  }
+  /** A message may wait without a call of `setIdle`, as during PAUSE. Its response restarts the timer. */
+  readonly #onIdleTimeout = (): void => {
+    if (this.#client.isClientWaiting === true) return;
+    this.#client.terminate(new BlockTimeout("idle-in-transaction timeout", "25P03"));
+  };
 }
