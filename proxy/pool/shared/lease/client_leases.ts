@@ -20,6 +20,7 @@ import type { StatementText } from "../../../session/statements/peek_statement.t
 import { BackendSet } from "../../backend_set.ts";
 import type { ServerConnection } from "../connections/server_connection.ts";
 import { Listener } from "../listen/listener.ts";
+import { QueuePosition } from "../queue/queue_position.ts";
 import type { ServerPool } from "../server_pool.ts";
 import type { LoginResult, PoolingEngine, UserPools } from "../user_pools.ts";
 import { leaveStalledStandby, onAcquireFailed } from "./acquire_failure.ts";
@@ -31,6 +32,7 @@ import { isUnbalanced, Rebalancing } from "./rebalancing.ts";
 import { resetAndRelease } from "./session_reset.ts";
 
 export interface PoolClient extends LeaseHost {
+  readonly input: LeaseHost["input"] & { readonly isPaused: boolean };
   readonly servers: {
     /** Adds a node's connection to the session. */
     joined(backend: LeasedBackend): void;
@@ -52,6 +54,7 @@ export class ClientLeases
   readonly pools: UserPools;
   readonly login: LoginResult;
   readonly state: ClientState;
+  readonly position = new QueuePosition();
   /** By node id. */
   readonly #leases: (Lease | undefined)[] = [];
   #rebalancing: Rebalancing | undefined;
@@ -285,6 +288,10 @@ export class ClientLeases
     for (const lease of this.#leases) lease?.affinity.clear();
   }
 
+  isHeld(node: NodeId): boolean {
+    return this.activeBackend(node) !== undefined;
+  }
+
   isFree(node: NodeId): boolean {
     return this.#leases[node]?.isFree === true;
   }
@@ -302,13 +309,19 @@ export class ClientLeases
   }
 
   isStalled(node: NodeId): boolean {
-    return this.#leases[node]?.pool.stalls.isActive === true;
+    const lease = this.#leases[node];
+    if (lease?.pool.stalls.isActive !== true) return false;
+    return lease.server === undefined || lease.pool.stalls.owns(lease.server);
   }
 
   /** Releases the connections of a cancelled statement. */
   cancelWait(): void {
     for (const lease of this.#leases) if (lease?.hasUnsent === false) lease.cancelWait();
     this.onResponse();
+  }
+
+  get isClientWaiting(): boolean {
+    return this.host.session.busy || this.host.input.isPaused;
   }
 
   /** Whether a statement waits for a connection. */

@@ -35,6 +35,7 @@ import { type Conn, type ConnHandler, noopHandler } from "../../../transport/con
 import type { Borrower } from "../borrower.ts";
 import { isAcceptable } from "../connections/connection_choice.ts";
 import type { ServerConnection } from "../connections/server_connection.ts";
+import type { QueuePosition } from "../queue/queue_position.ts";
 import type { ServerPool } from "../server_pool.ts";
 import { Affinity } from "./affinity.ts";
 
@@ -63,6 +64,7 @@ export interface LeaseHost extends ClientHost {
 export interface LeaseOwner {
   readonly host: LeaseHost;
   readonly state: ClientState;
+  readonly position: QueuePosition;
   /** Whether any lease of the client waits for a connection. */
   readonly isWaiting: boolean;
   readonly listener: LeaseListener | undefined;
@@ -93,7 +95,7 @@ export class Lease implements Conn, Borrower, ConnHandler, ClientLease, SetupObs
   readonly pool: ServerPool;
   readonly #owner: LeaseOwner;
   handler: ConnHandler = noopHandler;
-  position = 0;
+  readonly position: QueuePosition;
   readonly node: NodeId;
   #state: LeaseState = "idle";
   readonly setup: ConnectionSetup;
@@ -115,6 +117,7 @@ export class Lease implements Conn, Borrower, ConnHandler, ClientLease, SetupObs
     this.node = node;
     this.pool = pool;
     this.#owner = owner;
+    this.position = owner.position;
     this.setup = new ConnectionSetup(owner.state, node);
     this.affinity = new Affinity(pool, this.setup);
   }
@@ -211,10 +214,10 @@ export class Lease implements Conn, Borrower, ConnHandler, ClientLease, SetupObs
     return this.#owner.queryIdOf(analysis) + (isInBlock ? " in a block" : "");
   }
 
-  get isEvictable(): boolean {
+  get isEvictable(): boolean | undefined {
     const session = this.#owner.host.activeSession;
     if (session === undefined || this.#owner.state.retains(this.node)) return false;
-    return session.run(() => session.requests.isEvictable) === true;
+    return session.run(() => session.requests.isEvictable);
   }
 
   evict(done: Promise<boolean>): void {
@@ -248,6 +251,8 @@ export class Lease implements Conn, Borrower, ConnHandler, ClientLease, SetupObs
   }
 
   #request(): void {
+    const requests = this.#owner.host.activeSession?.requests;
+    this.position.onRequest(requests?.transactionNumber ?? 0, requests?.inTransaction === true);
     const server = this.affinity.takeReserved(this) ?? this.pool.tryAcquire(this);
     if (server !== undefined) {
       this.#prepare(server);

@@ -206,7 +206,7 @@ export class TransactionBlock implements BlockLocation {
 
   #startTimers(defaults: BlockDefaults | undefined): void {
     const { leases } = this.#session.ports;
-    this.#timers = defaults && new BlockTimers(defaults, (error) => leases?.terminate(error));
+    this.#timers = defaults && leases && new BlockTimers(defaults, leases);
   }
 
   end(): void {
