@@ -52,7 +52,8 @@ async function start(own: Scope, config: object = {}, backends = [primary]) {
       ...config,
     },
   });
-  await pgpool.untilServing();
+  // Otherwise another user's pool would be free to read the catalogs during a stall.
+  await pgpool.untilServing("postgres");
   await clearTables();
   const holder = await RawClient.login(primary, { ...user, user: "postgres" });
   own.defer(() => holder.destroy());
@@ -357,11 +358,14 @@ test("each eviction is logged and counted", async () => {
 test("statements are evicted if the lock precedes the pool's first statement", async () => {
   await using own = new Scope();
   const { holder, connect, connectAll } = await start(own);
-  const [other, victims] = [await connect(), await connectAll(SIZE + RESERVE + 1)];
+  const [other, victims] = [await connect(), await connectAll(VICTIMS)];
+  const before = evictionCount();
   await holder.rows("BEGIN; LOCK orders");
   // Only the catalogs show that this function is built in.
-  const running = victims.map((victim, n) => victim.rows(`SELECT hashint4(id) FROM orders t${n}`));
-  await eventually(async () => (await waitingOnServer()) > SIZE);
+  const running = victims.map((victim, n) =>
+    victim.rows(`DELETE FROM orders t${n} WHERE hashtext(value) = 0`),
+  );
+  await eventually(async () => evictionCount() > before);
   await other.rows("TABLE users");
   await holder.rows("COMMIT");
   await Promise.all(running);
