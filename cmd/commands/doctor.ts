@@ -132,7 +132,7 @@ async function runChecks(
   const [logins, foreign, { advice: servers, lockWaiters }, failover] = await Promise.all([
     checkLogins(deps, files),
     checkForeignServers(deps),
-    serverAdvice(deps),
+    serverAdvice(deps, (instance.kind === "running" && instance.state?.comparedSettings) || []),
     checkFailover(deps),
   ]);
   advice.push(
@@ -171,6 +171,7 @@ const QUERY_TIMEOUT_MS = 10_000;
 
 async function serverAdvice(
   deps: ProbeDeps,
+  customSettings: readonly string[],
 ): Promise<{ readonly advice: readonly Advice[]; readonly lockWaiters: LockWaiterCounts }> {
   const config = deps.config();
   const limit = { timeoutMs: QUERY_TIMEOUT_MS, signal: new AbortController().signal };
@@ -180,7 +181,7 @@ async function serverAdvice(
   const lockWaiters = new Map<NodeId, number>();
   const infos = config.backends.filter(isUsed).map((backend) =>
     withBackend(deps, backend.id, srCheckLogin(config), limit, async (server) => {
-      const info = await readServerInfo(server, backendName(backend));
+      const info = await readServerInfo(server, backendName(backend), customSettings);
       const report = await readLockReport(deps, server, limit.signal);
       reports.set(info.name, report);
       lockWaiters.set(
@@ -206,7 +207,10 @@ async function serverAdvice(
   const primary = servers.find(({ inRecovery }) => !inRecovery)?.node;
   for (const [name, report] of reports)
     locks.push(...lockAdvice(name, await traceToPrimary(deps, report, primary, limit.signal)));
-  return { advice: [...failures, ...locks, ...diagnose(config, servers)], lockWaiters };
+  return {
+    advice: [...failures, ...locks, ...diagnose(config, servers, customSettings)],
+    lockWaiters,
+  };
 }
 
 function failureAdvice(config: Config, backend: BackendConfig, error: unknown): readonly Advice[] {

@@ -2,6 +2,7 @@
 import { BackendRefused } from "../../core/auth/client.ts";
 import type { ServerInfo } from "../../core/failover/diagnosis/diagnosis.ts";
 import { isStreaming } from "../../proxy/failover/health/probes.ts";
+import { querySettings } from "../../proxy/failover/replication/setting_queries.ts";
 import type { Backend } from "../../proxy/server/backend.ts";
 import { queryRows } from "../../proxy/server/backend_query.ts";
 
@@ -24,7 +25,11 @@ const REPLAY_LAG_QUERY = `
   SELECT extract(epoch FROM now() - pg_last_xact_replay_timestamp())
   WHERE pg_last_wal_receive_lsn() > pg_last_wal_replay_lsn()`;
 
-export async function readServerInfo(server: Backend, name: string): Promise<ServerInfo> {
+export async function readServerInfo(
+  server: Backend,
+  name: string,
+  customSettings: readonly string[],
+): Promise<ServerInfo> {
   const sentAt = Date.now();
   const [row = []] = await queryRows(server, SERVER_INFO_QUERY);
   const now = (sentAt + Date.now()) / 2;
@@ -43,6 +48,7 @@ export async function readServerInfo(server: Backend, name: string): Promise<Ser
     idleSessionTimeout: number(7),
     walLevel: row[8] ?? "",
     hotStandbyFeedback: row[9] === "on",
+    settings: await querySettings(server, customSettings, new Set()),
     systemId: await optionalValue(server, SYSTEM_ID_QUERY),
     isReceivingWal: inRecovery && (await isStreaming(server)) !== false,
     delaySeconds: inRecovery ? Number((await optionalValue(server, REPLAY_LAG_QUERY)) ?? 0) : 0,

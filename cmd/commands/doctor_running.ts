@@ -9,6 +9,7 @@ import { examineConfig } from "../../core/config/load.ts";
 import type { Config } from "../../core/config/schema.ts";
 import type { Advice } from "../../core/failover/diagnosis/diagnosis.ts";
 import { describeFault } from "../../core/failover/diagnosis/faults.ts";
+import { FOREIGN_SERVER_HINT } from "../../core/failover/servers/foreign_server.ts";
 import type { StatementBlock } from "../../core/reports/console/statement_blocks.ts";
 import { decodeBackend, errorField } from "../../core/wire/backend.ts";
 import { frameOf } from "../../core/wire/frame.ts";
@@ -127,7 +128,7 @@ function reattachHint(
 }
 
 function stateAdvice(
-  { detached, acceptsWrites, hasQuorum, reloadError, blocks }: RuntimeState,
+  { detached, unverified = [], acceptsWrites, hasQuorum, reloadError, blocks }: RuntimeState,
   config: Config,
   hasControlSocket = false,
 ): readonly Advice[] {
@@ -143,6 +144,13 @@ function stateAdvice(
       fix: byOperator ? hint : `See the pgpool log for the cause. ${hint}${rejoinHint}`,
     };
   });
+  for (const node of unverified) {
+    advice.push({
+      impact: "load",
+      message: `${backendName(node)} gets no reads, because it is not known to replicate the primary`,
+      fix: `This is normal for a few seconds after a restart, and while it lags. Otherwise: ${FOREIGN_SERVER_HINT}`,
+    });
+  }
   if (!acceptsWrites) {
     advice.push({
       ...describeFault({ kind: "no_writable_node" }),

@@ -60,6 +60,8 @@ export async function createClientService(deps: ClientServiceDeps): Promise<Clie
     builtInPasswords: deps.builtInPasswords,
     handlers: {
       connected: (node) => cluster.connected(node),
+      reached: (node, server) => cluster.reached(node, server),
+      compareSettings: (names) => cluster.compareSettings(names),
       suspect: (node, reason) => cluster.suspect(node, reason),
       lost: (node, sign, reason) => cluster.lost(node, sign, reason),
       disagreed: (nodes, reason) => cluster.disagreed(nodes, reason),

@@ -210,6 +210,8 @@ class Worker {
       createAuthQuery: (server) => new AuthQuery({ ...authQueryDeps, ...server }),
       control: {
         connected: (node) => main.notify("connected", node),
+        reached: (node, server) => main.notify("reached", node, server),
+        compareSettings: (names) => main.notify("compareSettings", names),
         suspect: (node, reason) => main.notify("suspect", node, reason),
         lost: (node, sign, reason) => main.notify("lost", node, sign, reason),
         disagreed: (nodes, reason) => main.call("disagreed", [nodes, reason]),

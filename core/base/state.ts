@@ -69,6 +69,12 @@ export type BackendNode = {
   readonly isSuperseded?: boolean;
   /** It belongs to another cluster, or its WAL has diverged from the primary's. See `healthyView`. */
   readonly isForeign?: true | undefined;
+  /** A server has changed, and this standby is not yet known to replicate the primary. */
+  readonly isUnverified?: true | undefined;
+  /** The first setting that can affect any result and differs from the primary's. */
+  readonly differingSetting?: string | undefined;
+  /** Those of `comparedSettings` that differ from the primary's. */
+  readonly differingCustomSettings?: readonly string[];
   /** Patroni reports that this standby must not serve reads. */
   readonly noLoadBalance?: boolean;
   /** The last health check and all its retries failed. See `healthyView`. */
@@ -123,6 +129,8 @@ export type ClusterState = {
   readonly rejoinable?: readonly NodeId[];
   /** The lineage of the current or last primary in streaming replication. Survives a restart. */
   readonly lineage?: Lineage | undefined;
+  /** The custom settings that are compared between the servers. Undefined until a check has succeeded. */
+  readonly comparedSettings?: readonly string[];
   /** The primary that is in quarantine, and is the primary again afterwards. */
   readonly quarantinedPrimary?: NodeId | undefined;
   /** The main node is a standby. See `standbyView`. */

@@ -196,6 +196,7 @@ export class ClusterEngine implements LoginEngine {
       state: options.state,
       relcache: this.relcache,
       nodeOfPid: (pid) => this.connections.nodeOfPid(pid),
+      compareSettings: (names) => this.control.compareSettings(names),
     });
     this.readConsistency = consistencyOf(config);
     this.fence = newWalFence(this, process.fenceLogin);

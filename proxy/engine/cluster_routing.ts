@@ -23,6 +23,7 @@ interface RoutingProcess {
 
 type RoutingOptions = Pick<RoutingEngine, "state" | "relcache" | "nodeOfPid"> & {
   readonly config: Config;
+  readonly compareSettings: (names: readonly string[]) => void;
 };
 
 export class ClusterRouting implements RoutingEngine {
@@ -38,8 +39,13 @@ export class ClusterRouting implements RoutingEngine {
   readonly nodeOfPid: RoutingEngine["nodeOfPid"];
   readonly redact: (sql: string) => string;
   readonly #process: RoutingProcess;
+  readonly #compareSettings: RoutingOptions["compareSettings"];
+  /** Since the last change of the state, which a new control plane also makes. */
+  readonly #requestedSettings = new Set<string>();
 
-  constructor(process: RoutingProcess, { config, state, relcache, nodeOfPid }: RoutingOptions) {
+  constructor(process: RoutingProcess, options: RoutingOptions) {
+    const { config, state, relcache, nodeOfPid } = options;
+    this.#compareSettings = options.compareSettings;
     this.#process = process;
     this.parser = process.parser;
     this.random = process.random;
@@ -62,7 +68,15 @@ export class ClusterRouting implements RoutingEngine {
 
   publish(state: ClusterState): void {
     this.state = state;
+    this.#requestedSettings.clear();
     this.writes.recordDelay(longestDelayMs(state));
+  }
+
+  compareSettings(names: readonly string[]): void {
+    const requested = this.#requestedSettings;
+    if (names.every((name) => requested.has(name))) return;
+    for (const name of names) requested.add(name);
+    this.#compareSettings(names);
   }
 
   reconfigure(config: Config): void {

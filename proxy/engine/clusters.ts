@@ -12,6 +12,8 @@ const SWEEP_TICKS = 60;
 /** A standalone server's failures must not reach the control plane, which has its own node 0. */
 const noControlPlane: EngineControl = {
   connected() {},
+  reached() {},
+  compareSettings() {},
   suspect() {},
   lost() {},
   disagreed: async () => ({ kind: "refused", why: "a standalone server cannot be detached" }),

@@ -14,6 +14,7 @@ import {
   type NodeId,
   primaryOrMain,
   replicates,
+  type ServerIdentity,
 } from "../../core/base/state.ts";
 import { clampDelay } from "../../core/base/timer.ts";
 import { isFailoverExternal } from "../../core/config/external_failover.ts";
@@ -185,6 +186,7 @@ export class ControlPlane implements ClusterControl, EngineControl {
       commits,
       mayCheck: () =>
         !this.#failover.busy && !this.#failover.following && peers?.isFollowing !== true,
+      checkPrimary: (node, serverId) => this.checkPrimary(node, serverId),
       setStatsReaders: (users) => this.#statsReaders.set(users),
       onPrimaryChange: (change) => void this.#onPrimaryChange(change),
       attachPromoted: (node) => {
@@ -381,6 +383,7 @@ export class ControlPlane implements ClusterControl, EngineControl {
     this.#controller.loadStatus(discard);
     if (discard) this.#lastPrimary.discard();
     else this.#lastPrimary.load();
+    if (this.#lastPrimary.hasMoved) this.verifyStandbys(undefined);
   }
 
   /** Resolves after the first search for the primary. The search and the checks continue. */
@@ -413,6 +416,7 @@ export class ControlPlane implements ClusterControl, EngineControl {
     this.#lease.start();
     void this.#statsReaders.refresh();
     this.#health.check(this.state.nodes.map(({ id }) => id));
+    await this.#streaming.verifier.start();
   }
 
   #runScript(command: string, limits: { readonly triesMax?: number } = {}): Promise<boolean> {
@@ -460,6 +464,11 @@ export class ControlPlane implements ClusterControl, EngineControl {
     this.#controller.setPrimary(primary);
   }
 
+  /** Withholds reads from the standbys until they are known to replicate the primary. */
+  verifyStandbys(primary: NodeId | undefined): void {
+    this.#streaming.verifier.requireAll(primary);
+  }
+
   /** Runs the streaming replication check. */
   checkNow(): void {
     this.#streaming.checkNow();
@@ -479,9 +488,9 @@ export class ControlPlane implements ClusterControl, EngineControl {
       const change =
         backend && isUsed(backend) ? `has the new address ${serverOf(backend)}` : "is removed";
       log.write("LOG", `node ${id} ${change}`);
-      this.#streaming.onServerReplaced(id);
     }
     this.#controller.reconfigure(config.backends, cause, isStatic);
+    for (const { id } of replaced) this.#streaming.onServerReplaced(id);
     this.#streaming.clusterChanged();
     this.#health.check(this.state.nodes.map(({ id }) => id));
   }
@@ -542,6 +551,14 @@ export class ControlPlane implements ClusterControl, EngineControl {
 
   checkPrimary(node: NodeId, serverId: string | undefined): Promise<string | undefined> {
     return this.#restarts.refusalOf(node, serverId);
+  }
+
+  reached(node: NodeId, { id: serverId, inRecovery, address }: ServerIdentity): void {
+    this.#streaming.onServerReached({ node, serverId, inRecovery, address });
+  }
+
+  compareSettings(names: readonly string[]): void {
+    this.#streaming.settings.addCustomSettings(names);
   }
 
   suspect(node: NodeId, why: string): void {

@@ -41,6 +41,9 @@ export type NodeReport = Pick<
   | "identity"
   | "isSuperseded"
   | "isForeign"
+  | "isUnverified"
+  | "differingSetting"
+  | "differingCustomSettings"
   | "noLoadBalance"
   | "isUnhealthy"
   | "isUnreachable"
@@ -254,6 +257,11 @@ export class Controller {
 
   setLineage(lineage: Lineage | undefined): void {
     this.#publish({ ...this.#state, version: this.#state.version + 1, lineage });
+  }
+
+  setComparedSettings(comparedSettings: readonly string[]): void {
+    if (this.#state.comparedSettings?.join() === comparedSettings.join()) return;
+    this.#publish({ ...this.#state, version: this.#state.version + 1, comparedSettings });
   }
 
   /** Applies the results of a check. A new snapshot is published only after a change. */

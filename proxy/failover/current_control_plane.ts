@@ -63,6 +63,8 @@ export class CurrentControlPlane implements ClusterControl, EngineControl {
   readonly readsAllStats = this.#delegate("readsAllStats");
   readonly connected = this.#delegate("connected");
   readonly checkPrimary = this.#delegate("checkPrimary");
+  readonly reached = this.#delegate("reached");
+  readonly compareSettings = this.#delegate("compareSettings");
   readonly suspect = this.#delegate("suspect");
   readonly disagreed = this.#delegate("disagreed");
   readonly lost = this.#delegate("lost");
@@ -91,6 +93,7 @@ export class CurrentControlPlane implements ClusterControl, EngineControl {
     this.#current.retire();
     const next = this.#create();
     next.loadStatus(true);
+    next.verifyStandbys(writer);
     const primary = hasPrimary(next.state) ? writer : undefined;
     const state = { ...next.state, primary };
     this.#current = next;

@@ -161,14 +161,23 @@ function pickByWeight(
   return winner ?? firstUsable(reader, cluster);
 }
 
+/** Why a standby could return other results than the primary, however current it is. */
+export function mismatchOf(
+  node: BackendNode | undefined,
+): "unverified_standby" | "different_settings" | undefined {
+  if (node?.isUnverified) return "unverified_standby";
+  return node?.differingSetting === undefined ? undefined : "different_settings";
+}
+
 /**
- * Whether the node exceeds the lag threshold or will never catch up (streaming replication only).
+ * Whether the node has a mismatch or, in streaming replication, exceeds the lag threshold or will never catch up.
  * Lag is compared only with the threshold of the same unit; Pgpool-II compares it with both.
  */
 export function isLagging(cluster: ClusterState, rules: RoutingRules, id: NodeId): boolean {
   const node = cluster.nodes[id];
-  if (node === undefined || cluster.mode !== "streaming_replication") return false;
-  if (id === cluster.primary) return false;
+  if (node === undefined || id === cluster.primary) return false;
+  if (mismatchOf(node) !== undefined) return true;
+  if (cluster.mode !== "streaming_replication") return false;
   if (node.noLoadBalance) return true; // stops the reads of sessions that have already chosen it
   const limit = node.delayByTime ? rules.delayMaxMicroseconds : rules.delayMaxBytes;
   return (limit > 0 && node.delay > limit) || node.isSuperseded === true;

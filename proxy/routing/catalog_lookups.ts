@@ -5,6 +5,7 @@ import type {
   RelationName,
   StatementAnalysis,
 } from "../../core/sql/analysis/analyze.ts";
+import type { Setting } from "../../core/sql/analysis/code/findings.ts";
 import type { TableColumns } from "../../core/sql/rewrite/table_columns.ts";
 import type { WrittenTable } from "../../core/sql/rewrite/written_table.ts";
 
@@ -68,6 +69,8 @@ export interface CatalogLookups {
   indirectCalls(analysis: StatementAnalysis): readonly FunctionName[] | undefined;
   /** Whether a function that runs in those ways may use the transaction's start time. Never misses. */
   usesTimeIndirectly(analysis: StatementAnalysis): boolean;
+  /** The custom settings that it may read through stored code. Never misses. */
+  settingsReadBy(analysis: StatementAnalysis): readonly Setting[];
 }
 
 export type CatalogLookup =

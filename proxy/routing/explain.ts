@@ -13,6 +13,7 @@ import type {
   RelationName,
   StatementAnalysis,
 } from "../../core/sql/analysis/analyze.ts";
+import type { Setting } from "../../core/sql/analysis/code/findings.ts";
 import { READ_TRIMMED, READ_WITH_HINT } from "../../core/sql/analysis/read_bits.ts";
 import type { TableColumns } from "../../core/sql/rewrite/table_columns.ts";
 import { balancesAdaptively, primaryOf, redirectOf } from "./balance.ts";
@@ -22,6 +23,7 @@ import type {
   FunctionSessionEffect,
   RelationInfo,
 } from "./catalog_lookups.ts";
+import { customSettingProblem } from "./custom_setting_reads.ts";
 import { isWriter, withIndirectCalls } from "./functions.ts";
 import { standbyProblem, unusedStandbys } from "./primary_reads.ts";
 import type { NodesRoute, Route } from "./routes.ts";
@@ -61,6 +63,10 @@ export class RecordedLookups implements CatalogLookups {
 
   usesTimeIndirectly(analysis: StatementAnalysis): boolean {
     return this.#catalog.usesTimeIndirectly(analysis);
+  }
+
+  settingsReadBy(analysis: StatementAnalysis): readonly Setting[] {
+    return this.#catalog.settingsReadBy(analysis);
   }
 
   temporary(name: string): boolean | undefined {
@@ -206,6 +212,11 @@ function ruleOf(route: NodesRoute, context: ExplainContext): string {
       return queryPatternRule(sql, params);
     case "writing_function":
       return writeFunctionRule(analysis, view);
+    case "custom_setting":
+      return customSettingProblem(analysis, view) ?? "";
+    case "different_settings":
+    case "unverified_standby":
+      return unusedStandbys(session, view).join("; ");
     case "delayed":
       return delayRule(session, view);
     case "prepared_statement":
@@ -403,6 +414,9 @@ const listReasons: ReadonlySet<RouteReason | ProxyReason> = new Set([
   "faster_on_primary",
   "other_standby",
   "delayed",
+  "different_settings",
+  "unverified_standby",
+  "custom_setting",
   "writing_function",
   "temporary_table",
   "dml_adaptive",

@@ -1,7 +1,8 @@
 /** Explains why load balancing left a read on the primary. */
 
 import { type BackendNode, isLive } from "../../core/base/state.ts";
-import { isLagging, primaryOf, type Reader } from "./balance.ts";
+import { isLagging, mismatchOf, primaryOf, type Reader } from "./balance.ts";
+import type { RouteReason } from "./routes.ts";
 import type { RoutingView } from "./view.ts";
 
 /** Why the session cannot read from this standby; undefined if it can. */
@@ -15,16 +16,16 @@ export function standbyProblem(
   if (!isLive(node)) return node.isUnhealthy ? "fails its health checks" : "is down";
   if (node.noLoadBalance) return "is excluded from load balancing by cluster_source";
   if (node.isSuperseded) return "does not follow the current primary";
+  if (node.isUnverified) return "is not known to replicate the primary";
+  if (node.differingSetting !== undefined)
+    return `differs from the primary in ${node.differingSetting}`;
   if (isLagging(cluster, rules, node.id))
     return Number.isFinite(node.delay) ? "exceeds the delay threshold" : "has an unknown delay";
   return reader.lostNodes.has(node.id) ? "has no connection for this session" : undefined;
 }
 
 /** Must not depend on the user or application name, since sessions share cached routes. */
-export function primaryReadReason(
-  reader: Reader,
-  view: RoutingView,
-): "no_standby" | "load_balanced" {
+export function primaryReadReason(reader: Reader, view: RoutingView): RouteReason {
   const { cluster, rules } = view;
   const primary = primaryOf(cluster);
   const { user, database, appName } = rules.redirects;
@@ -37,7 +38,9 @@ export function primaryReadReason(
     const hadCandidate = cluster.nodes.some(
       ({ id, port, weight }) => id !== primary && port !== 0 && (weight > 0 || hasRedirects),
     );
-    return hadCandidate ? "no_standby" : "load_balanced";
+    if (!hadCandidate) return "load_balanced";
+    const standbys = cluster.nodes.filter((node) => node.id !== primary && isLive(node));
+    return standbys.map(mismatchOf).find(Boolean) ?? "no_standby";
   }
   if (hasRedirects) return "load_balanced";
   // A primary with weight 0 was a fallback, which the session has kept.

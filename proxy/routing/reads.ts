@@ -10,8 +10,9 @@ import type {
   StatementAnalysis,
 } from "../../core/sql/analysis/analyze.ts";
 import { showsPrepared, showsTransaction } from "../../core/sql/analysis/session_objects.ts";
-import { isLagging, primaryOf } from "./balance.ts";
+import { isLagging, mismatchOf, primaryOf } from "./balance.ts";
 import type { CatalogLookup, CatalogLookups } from "./catalog_lookups.ts";
+import { customSettingProblem } from "./custom_setting_reads.ts";
 import { executedFunctionLookups, functionEffects } from "./executed_functions.ts";
 import { routeToFallback } from "./fallback_standby.ts";
 import { callsWriter, isWriter, withIndirectCalls } from "./functions.ts";
@@ -48,7 +49,8 @@ export function decideRead(
   const reselects = rules.statementLevel && !hasWaited;
   let node = reselects ? reselectReadNode(session, view) : readingNode(session, view);
   if (isLagging(cluster, rules, node)) {
-    if (!rules.preferLowerDelay) return rules.routes.one(primary, "delayed");
+    if (!rules.preferLowerDelay)
+      return rules.routes.one(primary, mismatchOf(cluster.nodes[node]) ?? "delayed");
     node = reselectReadNode(session, view);
   }
   if (node === primary) return rules.routes.one(primary, primaryReadReason(session, view));
@@ -152,6 +154,7 @@ function primaryReasonFromCatalog(
   if (session.status !== "I" && readsWritten(analysis, session, rules)) return "dml_adaptive";
   if (mayHoldLock(session, catalog)) return "exclusive_lock";
   if (needsPrimaryTime(analysis, session, catalog)) return "transaction_time";
+  if (customSettingProblem(analysis, view) !== undefined) return "custom_setting";
   return rules.tracksWrites ? recentWriteReason(analysis.readTables, view.writes) : undefined;
 }
 

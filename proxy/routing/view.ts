@@ -4,6 +4,7 @@ import type { CatalogLookups } from "./catalog_lookups.ts";
 import type { Freshness } from "./freshness.ts";
 import type { RecentlyWritten } from "./recently_written.ts";
 import type { RoutingRules } from "./rules.ts";
+import type { SettingComparisons } from "./setting_comparisons.ts";
 
 /** The arguments of a decision besides the statement and its session. */
 export type RoutingView = {
@@ -15,6 +16,7 @@ export type RoutingView = {
   readonly writes: RecentlyWritten;
   /** Undefined while read_consistency is `eventual`. */
   readonly freshness?: Freshness | undefined;
+  readonly comparisons?: SettingComparisons;
   /** The route is only being explained, so the reason matters even with a single node. */
   readonly isPreview?: boolean;
 };

@@ -34,7 +34,7 @@ interface EndpointEngine {
   readonly state: ClusterState;
   readonly backendDeps: BackendDeps;
   readonly auth: { readonly login: { readonly hba: HbaRules | "broken" | undefined } };
-  readonly control: Pick<EngineControl, "checkPrimary">;
+  readonly control: Pick<EngineControl, "checkPrimary" | "reached">;
   addressOf(node: NodeId): BackendAddress;
   readonly connections: {
     serverProcesses(): Iterable<{ readonly node: NodeId }>;
@@ -108,6 +108,8 @@ export class Endpoints {
       backend.close();
       throw notAccepted(`the address of DB node ${node} leads to a server of another cluster`);
     }
+    if (this.#endpoints[node]?.lastIdentityOf(identity.id) === undefined)
+      engine.control.reached(node, identity);
     backend.server = this.#observe(node, identity);
     if (backend.login !== undefined) this.#logins.set(node, backend.login);
     return backend;

@@ -1,6 +1,6 @@
 /** The interface from sessions to the control plane. */
 
-import type { NodeId } from "../../core/base/state.ts";
+import type { NodeId, ServerIdentity } from "../../core/base/state.ts";
 import type { NodeHealth } from "../../core/failover/health/health.ts";
 import type { AdminResult } from "../../core/failover/transitions/control.ts";
 
@@ -8,6 +8,10 @@ import type { AdminResult } from "../../core/failover/transitions/control.ts";
 export interface EngineControl {
   /** Reports the first connection to a configured node. */
   connected(node: NodeId): void;
+  /** Reports a connection to a server that this process has not seen at the node's address. */
+  reached(node: NodeId, server: ServerIdentity): void;
+  /** Reports custom settings that statements read. They appear in `ClusterState.comparedSettings` once compared. */
+  compareSettings(names: readonly string[]): void;
   /** Requests detaching an unresponsive node. */
   suspect(node: NodeId, why: string): void;
   /** Reports an unexpected disconnect. */

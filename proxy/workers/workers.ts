@@ -47,6 +47,8 @@ export type WorkersOptions = {
   readonly handlers: Pick<
     MainApi,
     | "connected"
+    | "reached"
+    | "compareSettings"
     | "suspect"
     | "lost"
     | "disagreed"

@@ -56,6 +56,8 @@ export function memoryEngine(options: {
     },
     control: {
       connected() {},
+      reached() {},
+      compareSettings() {},
       suspect: (node) => onFailure(node),
       lost: (node) => onFailure(node),
       checkPrimary: async () => undefined,

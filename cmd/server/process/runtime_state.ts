@@ -43,6 +43,10 @@ const runtimeState = z.object({
     }),
   ),
   acceptsWrites: z.boolean(),
+  /** The custom settings that clients read. */
+  comparedSettings: z.array(z.string()).readonly().optional(),
+  /** The standbys that are not known to replicate the primary. */
+  unverified: z.array(z.object({ id: z.int(), hostname: z.string(), port: z.int() })).optional(),
   /** Absent without a watchdog. */
   hasQuorum: z.boolean().optional(),
 
@@ -94,7 +98,14 @@ export class RuntimeStateFile {
         const { id, hostname, port } = node;
         return { id, hostname, port, byOperator: this.#operatorDetaches.has(node) };
       });
-    this.#update({ detached, acceptsWrites: settledPrimaryOrMain(cluster) !== undefined });
+    this.#update({
+      detached,
+      acceptsWrites: settledPrimaryOrMain(cluster) !== undefined,
+      comparedSettings: cluster.comparedSettings,
+      unverified: cluster.nodes
+        .filter((node) => node.isUnverified && isLive(node))
+        .map(({ id, hostname, port }) => ({ id, hostname, port })),
+    });
   }
 
   recordQuorum(hasQuorum: boolean): void {

@@ -4,6 +4,13 @@ import { type NodeId, replicates } from "../../base/state.ts";
 import { limitsAllModes } from "../../config/pool_limits.ts";
 import { type Config, isUsed } from "../../config/schema.ts";
 import { promotesInternally } from "../promotion/promotion_limits.ts";
+import {
+  DIFFERENCE_HINT,
+  describeDifference,
+  differingSettings,
+  effectOfDifference,
+  type SettingValues,
+} from "../replication/result_settings.ts";
 import { FEEDBACK_HINT, feedbackWarning, receivesReads } from "../replication/standby_feedback.ts";
 import { describeFault } from "./faults.ts";
 
@@ -49,16 +56,22 @@ export type ServerInfo = {
   readonly idleSessionTimeout: number;
   readonly walLevel: string;
   readonly hotStandbyFeedback: boolean;
+  readonly settings: SettingValues;
   /** For a standby: false if its WAL receiver is known not to run. */
   readonly isReceivingWal: boolean;
   /** For a standby: how many seconds it lags in replaying the received WAL. */
   readonly delaySeconds: number;
 };
 
-export function diagnose(config: Config, servers: readonly ServerInfo[]): readonly Advice[] {
+export function diagnose(
+  config: Config,
+  servers: readonly ServerInfo[],
+  customSettings: readonly string[] = [],
+): readonly Advice[] {
   const advice = [
     ...rolesAdvice(config, servers),
     ...servers.flatMap((server) => serverAdvice(config, server)),
+    ...settingAdvice(config, servers, customSettings),
     ...versionAdvice(servers),
     ...failoverAdvice(config),
     ...weightAdvice(config),
@@ -194,6 +207,27 @@ function serverAdvice(config: Config, server: ServerInfo): readonly Advice[] {
     });
   }
   return advice;
+}
+
+function settingAdvice(
+  config: Config,
+  servers: readonly ServerInfo[],
+  customSettings: readonly string[],
+): readonly Advice[] {
+  const isLogical = config.backend_clustering_mode === "logical_replication";
+  const primary = servers.find(({ node, inRecovery }) =>
+    isLogical ? config.backends[node]?.flag.alwaysPrimary : isStreamingMode(config) && !inRecovery,
+  );
+  if (primary === undefined) return [];
+  return servers.flatMap(({ name, settings }) =>
+    differingSettings(settings, primary.settings, customSettings).map(
+      (difference): Advice => ({
+        impact: "configuration",
+        message: describeDifference(name, difference),
+        fix: `${effectOfDifference(difference)} ${DIFFERENCE_HINT}`,
+      }),
+    ),
+  );
 }
 
 function versionAdvice(servers: readonly ServerInfo[]): readonly Advice[] {

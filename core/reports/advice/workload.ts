@@ -123,6 +123,8 @@ const FIXES: { readonly [R in RouteReason]?: string } = {
   query_pattern: "Check whether the pattern is too broad.",
   unreadable_catalogs: 'Look for "internal query failed" in the log.',
   retried: 'Look for "retrying a read" in the log.',
+  different_settings: "Give the standby the primary's settings. The log names those that differ.",
+  unverified_standby: "Check that the standby streams from the current primary.",
   delayed: CHECK_LAG,
   not_replayed: [
     CHECK_LAG,

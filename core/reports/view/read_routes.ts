@@ -46,6 +46,9 @@ const PRIMARY_REASONS: readonly RouteReason[] = [
   "transaction_time",
   "row_lock",
   "unclean_stop",
+  "different_settings",
+  "custom_setting",
+  "unverified_standby",
 ];
 
 export type ReadRoutes = {

@@ -50,7 +50,10 @@ export type RouteReason =
   | "open_on_primary"
   | "read_write_transaction"
   | "exclusive_lock"
-  | "transaction_time";
+  | "transaction_time"
+  | "different_settings"
+  | "custom_setting"
+  | "unverified_standby";
 
 /** Why pgpool responds without a server. */
 export type ProxyReason = "show_pool" | "pgpool_command" | "failed_transaction";
@@ -135,6 +138,12 @@ export const REASON_TEXTS: { readonly [R in RouteReason | ProxyReason]: string }
     "The nodes may differ after an unclean stop, so reads use the main node until the nodes are compared (pgpool doctor --compare) or recovered.",
   transaction_time:
     "It may use the start time of its transaction block, as now() does, so the block must stay on the primary.",
+  different_settings:
+    "The standby differs from the primary in a setting that affects results, such as TimeZone.",
+  custom_setting:
+    "It may read a custom setting that differs on a standby, or has not been compared yet.",
+  unverified_standby:
+    "A server has changed or restarted, and the standby is not yet known to replicate the primary.",
 };
 
 /** All reasons in the order of the table. */

@@ -84,6 +84,8 @@ export type TreeScan = {
   /** set_config() calls and their widest scope. */
   readonly setConfigCalls: readonly SettingChange[];
   readonly settingScope: NodeSettingScope;
+  /** The constant names with a dot for which current_setting() is called, in lower case. */
+  readonly customSettings: readonly string[];
   /** Whether current_setting() is called for a name that is not a constant. */
   readonly readsDynamicSetting: boolean;
   /** Whether it is called for a setting that distinguishes a primary from a standby. */
@@ -186,6 +188,7 @@ export function scanTree(root: TreeNode): TreeScan {
   let unstable = false;
   let hasTimeValue = false;
   let setConfigCalls: SettingChange[] | undefined;
+  let customSettings: Set<string> | undefined;
   let readsDynamicSetting = false;
   let readsServerRole = false;
   // `walkTree` would take three times as long, as it calls a function for each field.
@@ -209,6 +212,8 @@ export function scanTree(root: TreeNode): TreeScan {
         const change = setConfigChange(child);
         if (change !== undefined) setConfigCalls = withItem(setConfigCalls, change);
         const setting = currentSettingArgument(child);
+        if (setting?.kind === "string" && setting.value.includes("."))
+          customSettings = withName(customSettings, settingName(setting.value));
         readsDynamicSetting ||= setting?.kind === "other";
         readsServerRole ||= setting?.kind === "string" && revealsServerRole(setting.value);
       } else if (field === "typeName") {
@@ -253,6 +258,7 @@ export function scanTree(root: TreeNode): TreeScan {
     signalledPid,
     setConfigCalls: setConfigCalls ?? noChanges,
     settingScope: widestScopeOf(setConfigCalls),
+    customSettings: customSettings === undefined ? noMentions : [...customSettings],
     readsDynamicSetting,
     readsServerRole,
     lastParameter,

@@ -26,10 +26,12 @@ import type {
 } from "../../routing/catalog_lookups.ts";
 import { acquiresSnapshot } from "../../routing/snapshot_routing.ts";
 import { aroundQuery } from "../catalog_read.ts";
+import type { SettingName } from "../code_properties.ts";
 import type { DatabaseCatalog } from "../database_catalog.ts";
 import type { DatabaseModel } from "../database_model.ts";
 import type { ModelSource } from "../model_source.ts";
 import { absentRelation, routingFactsOf } from "../routing_facts.ts";
+import { storedSettingReadsOf } from "../setting_reads.ts";
 import { mayBeUserDefined } from "../statement_reach.ts";
 import { CatalogAccess } from "./catalog_access.ts";
 import {
@@ -197,6 +199,11 @@ export class SessionCatalog implements CatalogLookups {
   usesTimeIndirectly(analysis: StatementAnalysis): boolean {
     const { model } = this.model.source;
     return model !== undefined && routingFactsOf(model).indirectTimeCalls(analysis).length > 0;
+  }
+
+  settingsReadBy(analysis: StatementAnalysis): readonly SettingName[] {
+    const { model } = this.model.source;
+    return model === undefined ? [] : storedSettingReadsOf(model)(analysis);
   }
 
   #modelFor(kind?: NameKind, name?: RelationName): DatabaseModel | "pending" | undefined {

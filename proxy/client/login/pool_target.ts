@@ -9,8 +9,8 @@ import type { RoutingEngine } from "../../session/router/router.ts";
 import type { EngineServices } from "../engine_services.ts";
 
 /**
- * For `target=standby`, selects the client's standby by weight. Lagging, slow and zero-weight
- * standbys are used only if there is no other.
+ * For `target=standby`, selects the client's standby by weight. Those that would get no load-balanced
+ * reads, and slow ones, are used only if there is no other.
  */
 export function withStandby(request: StartupRequest, engine: EngineServices): StartupRequest {
   if (request.pool.target !== "standby") return request;
@@ -27,7 +27,9 @@ export function withStandby(request: StartupRequest, engine: EngineServices): St
     ticket -= weight;
     if (ticket < 0) return { ...request, standby: id };
   }
-  const fallback = standbys[Math.floor(engine.process.random() * standbys.length)];
+  const verified = standbys.filter(({ isUnverified }) => !isUnverified);
+  const candidates = verified.length > 0 ? verified : standbys;
+  const fallback = candidates[Math.floor(engine.process.random() * candidates.length)];
   if (fallback !== undefined) return { ...request, standby: fallback.id };
   throw new NotAccepting(`no standby is available for database "${request.pool.name}"`, {
     detail: "A database with target=standby never uses the primary.",

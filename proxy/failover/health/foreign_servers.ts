@@ -35,12 +35,14 @@ export class ForeignServers {
   }
 
   /** A diverged standby stays foreign until it restarts, even if the primary overtakes its position. */
-  check(server: ServerProbe, primary: ServerProbe): boolean {
+  check(server: ServerProbe, primary: ServerProbe, hasDiverged: boolean): boolean {
     const { node, replay } = server;
     const { systemIdentifier, timeline } = primary.lineage ?? {};
     const pair = `${replay?.serverId} ${primary.node} ${systemIdentifier} ${timeline}`;
     const known = this.#pairs.get(node);
-    const why = foreignReason(server, primary);
+    const why =
+      foreignReason(server, primary) ??
+      (hasDiverged ? "it has replayed transactions of another server" : undefined);
     if (why === undefined && (replay === undefined || known !== pair)) {
       this.#pairs.delete(node);
       return false;

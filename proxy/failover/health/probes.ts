@@ -60,19 +60,29 @@ import { DetachedNodes } from "../primary/detached_nodes.ts";
 import type { LastPrimary } from "../primary/last_primary.ts";
 import { queryWritableServer } from "../primary/wal_queries.ts";
 import { queryReplayState, ReplayMonitor } from "../replication/replay_monitor.ts";
+import { SettingMonitor, type SettingSample } from "../replication/setting_monitor.ts";
+import { type SeenServer, StandbyVerifier } from "../replication/standby_verifier.ts";
 import { type Address, backendAt } from "../servers/backend_lookup.ts";
 import { queryStatsReaders } from "../servers/stats_readers.ts";
 import { delaysByCommand } from "./delay_command.ts";
 import { ForeignServers } from "./foreign_servers.ts";
 import { type Query, rememberRefusals } from "./refused_queries.ts";
 
-type CheckDeps = ProbeDeps & { readonly optionalQuery?: Query };
+type CheckDeps = ProbeDeps & {
+  readonly optionalQuery?: Query;
+  readonly sampleSettings?: (backend: Backend) => Promise<SettingSample>;
+};
 
 /** One node's results in one round. */
 export type NodeProbe = Omit<RoleReport, "streamsFrom"> & {
   /** For a standby: the server from which it streams. Only read with detach_false_primary. */
   readonly source?: Address | undefined;
   readonly identity?: ServerIdentity | undefined;
+  /** Unlike `identity`, also known on a Unix socket. */
+  readonly serverId?: string | undefined;
+  readonly settings?: SettingSample | undefined;
+  /** For a standby: the end of the WAL that it has received or replayed. */
+  readonly receivedLsn?: bigint | undefined;
   /** The WAL position in bytes; undefined when it could not be read. */
   readonly lsn: bigint | undefined;
   /** For a primary that a standby seemed to be ahead of: its position after all probes. */
@@ -111,7 +121,8 @@ const roleSql = "SELECT pg_catalog.pg_is_in_recovery()";
 const primaryLsnSql = "SELECT pg_catalog.pg_current_wal_lsn()";
 const replayLsnSql = "SELECT pg_catalog.pg_last_wal_replay_lsn()";
 const replaySql = `SELECT ${serverIdSql}, ${standbyTimelineSql},
-  pg_catalog.current_setting('hot_standby_feedback')`;
+  pg_catalog.current_setting('hot_standby_feedback'),
+  GREATEST(pg_catalog.pg_last_wal_receive_lsn(), pg_catalog.pg_last_wal_replay_lsn())`;
 const standbySql = `SELECT application_name, state, sync_state,
   COALESCE((EXTRACT(EPOCH FROM replay_lag) OPERATOR(pg_catalog.*) 1000000)::bigint, 0) FROM pg_catalog.pg_stat_replication`;
 
@@ -180,6 +191,11 @@ export async function probeNode(
       const inRecovery = identity?.inRecovery ?? (await isInRecovery(backend));
       const [position] = await optional(inRecovery ? replayLsnSql : primaryLsnSql);
       const lsn = parseLsn(position?.[0]);
+      const { serverId } = backend;
+      const settings = await deps.sampleSettings?.(backend).catch((cause: unknown) => {
+        if (cause instanceof BackendRefused) return undefined;
+        throw cause;
+      });
       if (inRecovery) {
         const [row] = await optional(replaySql);
         const [[systemIdentifier] = []] = await optional(`SELECT ${systemIdentifierSql}`);
@@ -192,7 +208,10 @@ export async function probeNode(
         return {
           node,
           inRecovery,
+          serverId,
+          settings,
           lsn,
+          receivedLsn: parseLsn(row?.[3]),
           replay,
           replayState: await queryReplayState(backend, query),
           lacksFeedback: row?.[2] === "off",
@@ -218,6 +237,8 @@ export async function probeNode(
         wal: needsWal ? await queryWritableServer(backend) : undefined,
         node,
         inRecovery,
+        serverId,
+        settings,
         lsn,
         identity: identity && { ...identity, lineage, systemIdentifier: lineage?.systemIdentifier },
         lineage,
@@ -366,6 +387,8 @@ export type StreamingCheckPorts = {
   };
   /** False during follow_primary_command and other transitions. */
   readonly mayCheck: () => boolean;
+  /** See `EngineControl.checkPrimary`. */
+  readonly checkPrimary: (node: NodeId, serverId: string) => Promise<string | undefined>;
   readonly setStatsReaders: (users: ReadonlySet<string>) => void;
   /** Called when the primary was changed externally. */
   readonly onPrimaryChange: (change: PrimaryChange) => void;
@@ -410,16 +433,41 @@ export class StreamingCheck {
   readonly #detached: DetachedNodes;
   readonly #replay: ReplayMonitor;
   readonly #foreign: ForeignServers;
+  readonly settings: SettingMonitor;
+  readonly verifier: StandbyVerifier;
   /** A node was attached or replaced since the last round, and may be foreign. */
   #hasUncheckedNode = false;
 
   constructor(ports: StreamingCheckPorts) {
     const optionalQuery = rememberRefusals(queryRows, ports.deps.config, () => performance.now());
-    const deps: CheckDeps = { ...ports.deps, optionalQuery };
+    const deps: CheckDeps = {
+      ...ports.deps,
+      optionalQuery,
+      sampleSettings: (backend) => this.settings.sample(backend),
+    };
     this.#ports = { ...ports, deps };
     const { controller } = ports;
     this.#replay = new ReplayMonitor(controller, deps.log);
     this.#foreign = new ForeignServers(deps.log);
+    const { signal } = this.#stop;
+    const withNode = <T>(node: NodeId, run: (backend: Backend) => Promise<T>) => {
+      const limit = { timeoutMs: SEARCH_TIMEOUT_MS, signal };
+      return withBackend(deps, node, srCheckLogin(deps.config()), limit, run);
+    };
+    this.settings = new SettingMonitor({ controller, log: deps.log, withNode });
+    this.verifier = new StandbyVerifier({
+      controller,
+      log: deps.log,
+      signal,
+      withNode,
+      isEnabled: () => isStreamingMode(controller.state) && deps.config().sr_check_user !== "",
+      mayWrite: async (node, serverId) =>
+        (await ports.checkPrimary(node, serverId)) === undefined &&
+        controller.state.primary === node &&
+        ports.mayCheck(),
+      onVerified: () => this.settings.refresh(),
+      onDiverged: () => this.checkNow(),
+    });
     this.#detached = new DetachedNodes({
       state: () => controller.state,
       config: deps.config,
@@ -434,8 +482,15 @@ export class StreamingCheck {
     controller.subscribe((state) => {
       const [{ primary }, previous] = [state, before];
       before = state;
-      this.#hasUncheckedNode ||= changeOf(previous, state).joined.length > 0;
-      if (primary === previous.primary) return;
+      const hasJoined = changeOf(previous, state).joined.length > 0;
+      this.#hasUncheckedNode ||= hasJoined;
+      if (hasJoined) this.verifier.wake();
+      const isNewPrimary = primary !== previous.primary;
+      const needsComparison = hasJoined || (isNewPrimary && this.settings.hasDifferences);
+      if (needsComparison && state.comparedSettings !== undefined) void this.settings.refresh();
+      if (!isNewPrimary) return;
+      // Subscribers must not publish.
+      if (primary !== undefined) queueMicrotask(() => this.verifier.onPrimaryChanged(primary));
       // The end of a quarantine is a local decision, not the leader's choice.
       if (primary !== undefined && primary !== previous.quarantinedPrimary)
         ports.commits.setPrimaryRecorded(false);
@@ -525,6 +580,27 @@ export class StreamingCheck {
     for (const known of [this.#lineages, this.#timelines, this.#failures, this.#warned])
       known.delete(node);
     this.#hasUncheckedNode = true;
+    this.verifier.require(node);
+  }
+
+  /** See `EngineControl.reached`. */
+  onServerReached(server: SeenServer): void {
+    const { primary, lineage } = this.#ports.controller.state;
+    if (primary === undefined || lineage === undefined) return;
+    if (server.node !== primary) this.verifier.onStandbySeen(server);
+    else if (!server.inRecovery) this.verifier.onPrimarySeen(server);
+  }
+
+  /** Without WAL positions, as on some managed services, a standby is not verified. */
+  #reportServers(reports: readonly NodeProbe[], primary: NodeProbe | undefined): void {
+    if (primary?.lineage === undefined || primary.serverId === undefined) return;
+    this.verifier.onPrimarySeen({ node: primary.node, serverId: primary.serverId });
+    for (const { node, serverId, inRecovery, identity, receivedLsn } of reports) {
+      if (node === primary.node || serverId === undefined) continue;
+      if (receivedLsn === undefined || primary.lsn === undefined) continue;
+      const server = { node, serverId, inRecovery, address: identity?.address };
+      this.verifier.onStandbySeen(server, receivedLsn === primary.lsn && primary.standbys.size > 0);
+    }
   }
 
   /** For a node that has just answered as a primary. */
@@ -752,12 +828,12 @@ export class StreamingCheck {
 
   /**
    * Short while a server is foreign or auto_failback waits for one, since only this check sees them return.
-   * With the check disabled, short while a former primary is attached.
+   * With the check disabled, short while a former primary is attached or a setting differs.
    */
   #currentInterval(): number {
     const { sr_check_period: seconds, auto_failback } = this.#ports.deps.config();
     if (seconds === 0)
-      return this.#superseded.length > 0 || this.#hasForeignNode
+      return this.#superseded.length > 0 || this.#hasForeignNode || this.settings.hasDifferences
         ? FAILBACK_INTERVAL_MS
         : DISABLED_POLL_MS;
     const { nodes, lostPrimary } = this.#ports.controller.state;
@@ -771,6 +847,7 @@ export class StreamingCheck {
     this.#timer = undefined;
     const { controller, mayCheck, onPrimaryChange } = this.#ports;
     if (!enabled) await this.#probeSuperseded();
+    if (!enabled && this.settings.hasDifferences) await this.settings.refresh();
     if (mayCheck()) this.#hasUncheckedNode = false;
     if (enabled && hasPrimary(controller.state) && mayCheck()) {
       // Run the command first: it may be slow, which would make the probe results stale.
@@ -857,6 +934,8 @@ export class StreamingCheck {
     const primaryReport = reports.find((result) => result.node === primary);
     this.#recordPrimary(primaryReport);
     this.#replay.update(reports, primaryReport);
+    this.settings.update(reports, primary);
+    this.#reportServers(reports, primaryReport);
     const delayByTime = commandDelays !== undefined || config.delay_threshold_by_time > 0;
     for (const result of reports) {
       const { node, inRecovery, lsn, lineage } = result;
@@ -905,7 +984,8 @@ export class StreamingCheck {
     if (!isStreamingMode(state)) return false;
     if (primary === undefined || this.#missingCommits.has(primary.node))
       return state.nodes[server.node]?.isForeign === true;
-    return this.#foreign.check(server, primary);
+    const hasDiverged = this.verifier.hasDiverged(server.node, server.serverId);
+    return this.#foreign.check(server, primary, hasDiverged);
   }
 
   /** Infinite when the positions cannot be compared, unless no later check would correct that. */

@@ -30,7 +30,7 @@ export function rememberRefusals(query: Query, config: () => object, clock: Cloc
   };
 }
 
-const isPermanent = (error: unknown): error is BackendRefused =>
+export const isPermanent = (error: unknown): error is BackendRefused =>
   error instanceof BackendRefused &&
   PERMANENT_ERRORS.includes(error.code ?? "") &&
   !isSerializableStandby(error);

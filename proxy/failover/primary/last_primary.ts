@@ -38,6 +38,8 @@ export class LastPrimary {
   #savedAt = 0;
   #isClosed = false;
   #lastWarning: string | undefined;
+  /** The file names a server that is no longer configured. */
+  hasMoved = false;
 
   constructor(ports: LastPrimaryPorts) {
     this.#ports = ports;
@@ -62,6 +64,7 @@ export class LastPrimary {
     if (cluster_source === "static" && !backends.map(serverOf).includes(record.server)) {
       const detail = `Its server ${record.server} is not configured.`;
       log.write("LOG", `primary file ${store.path} is ignored`, { detail });
+      this.hasMoved = true;
       return;
     }
     this.#record = record;

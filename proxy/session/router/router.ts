@@ -40,6 +40,7 @@ import {
   recordSuccess,
   recordWriteSent,
 } from "../../routing/session_routing.ts";
+import { SettingComparisons } from "../../routing/setting_comparisons.ts";
 import { acquiresSnapshot } from "../../routing/snapshot_routing.ts";
 import { expectedNode, mayBeginOnStandby } from "../../routing/transaction_blocks.ts";
 import type { RoutingView } from "../../routing/view.ts";
@@ -70,6 +71,8 @@ export interface RoutingEngine {
   nodeOfPid(pid: number): NodeId | undefined;
   /** The routes that sessions share until their state changes. */
   readonly sharedRoutes?: SharedRouteCaches | undefined;
+  /** See `EngineControl.compareSettings`. */
+  compareSettings?(names: readonly string[]): void;
   /** Redacts passwords for logging. */
   redact?(sql: string): string;
 }
@@ -89,6 +92,7 @@ export class SessionRouter extends SqlDecoder {
   readonly catalog: SessionCatalog;
   readonly #writes: RecentlyWritten;
   readonly #cluster: SessionCluster;
+  readonly #comparisons: SettingComparisons;
   readonly lookups: CatalogQueries;
   readonly stateless: StatelessRoutes;
   /** Used only in native replication. */
@@ -121,6 +125,7 @@ export class SessionRouter extends SqlDecoder {
     super();
     this.#log = options.log;
     this.#engine = options.engine;
+    this.#comparisons = new SettingComparisons(options.engine);
     this.session = new RoutingSession(options, this.statements);
     this.catalog = options.engine.relcache.session(options.database, this);
     this.#cluster = new SessionCluster(options.engine, this);
@@ -296,6 +301,7 @@ export class SessionRouter extends SqlDecoder {
 
   decide(analysis: StatementAnalysis, sql: string, protocol: Protocol): Route {
     this.lastRouted = analysis;
+    this.#comparisons.onStatement(analysis);
     const cluster = this.#cluster.follow();
     if (this.fence?.lacksPrimary(analysis, cluster)) return rejectWithoutPrimary;
     this.lookups.beforeDecision();
@@ -342,7 +348,8 @@ export class SessionRouter extends SqlDecoder {
   #view(cluster: ClusterState): RoutingView {
     const { random } = this.#engine;
     const { catalog, fence: freshness } = this;
-    return { cluster, rules: this.rules, random, catalog, writes: this.#writes, freshness };
+    const [writes, comparisons] = [this.#writes, this.#comparisons];
+    return { cluster, rules: this.rules, random, catalog, writes, freshness, comparisons };
   }
 
   /** Whether the settings may treat functions in a stateless read as writes. */

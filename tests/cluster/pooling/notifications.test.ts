@@ -110,6 +110,11 @@ test.each([
     await RawClient.session(pgpool.tcp, login, async (client) => {
       for (const each of before) await client.rows(each);
       await primary.sql(`ALTER SYSTEM SET TimeZone = '${zone}'`);
+      // The standby gets no reads while its TimeZone differs.
+      own.defer(async () => {
+        await primary.sql("ALTER SYSTEM RESET TimeZone");
+        await primary.reload();
+      });
       await primary.reload();
       client.send(...query(sql));
       const reports = (await client.until("Z")).filter(({ type }) => type === "S");

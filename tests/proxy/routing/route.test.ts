@@ -172,6 +172,7 @@ describe("catalog lookups", () => {
     anyTemporary: () => undefined,
     indirectCalls: () => [],
     usesTimeIndirectly: () => false,
+    settingsReadBy: () => [],
     function: () => undefined,
   };
 

@@ -86,6 +86,7 @@ export function catalogOf(known: {
     columns: () => noTable,
     indirectCalls: () => [],
     usesTimeIndirectly: () => false,
+    settingsReadBy: () => [],
     temporary: (name) => known.temporary?.has(name) ?? false,
     anyTemporary: () => known.temporary !== undefined && known.temporary.size > 0,
     function: ({ name }) => ({

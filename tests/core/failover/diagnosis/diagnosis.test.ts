@@ -8,6 +8,7 @@ const server = (change: Partial<ServerInfo> = {}): ServerInfo => ({
   version: 150_004,
   node: nodeId(0),
   hotStandbyFeedback: true,
+  settings: new Map(),
   inRecovery: false,
   maxConnections: 400,
   reservedConnections: 3,
