@@ -130,6 +130,7 @@ const needs = {
   psycopg2: async () => (await findPython("psycopg2")) !== undefined,
   sqlalchemy: async () => (await findPython("sqlalchemy, psycopg2")) !== undefined,
   asyncpg: async () => (await findPython("asyncpg")) !== undefined,
+  django: async () => (await findPython("django, psycopg2")) !== undefined,
 } as const satisfies Record<string, () => Promise<boolean>>;
 
 export type Need = keyof typeof needs;
