@@ -15,6 +15,7 @@ import {
 } from "../cluster/harness/harness.ts";
 import { serveUrls } from "../cluster/harness/url_start.ts";
 import { Application, type Command, expectedErrors } from "./frameworks/driver.ts";
+import { compileJava } from "./java.ts";
 
 const POOL_SIZE = 4;
 const TIMEOUT_MS = 100_000;
@@ -43,6 +44,30 @@ const frameworks: readonly Framework[] = [
     needs: ["django"],
     command: () => python("django, psycopg2", "django_app.py"),
     hasHistory: true,
+  },
+  {
+    name: "Spring with HikariCP",
+    needs: ["pgjdbc", "Spring JDBC and HikariCP"],
+    command: () =>
+      compileJava(scope, pathOf("SpringApp.java"), [
+        ...["spring3-beans", "spring3-core", "spring3-jdbc", "spring3-transaction"],
+        ...["commons-logging", "HikariCP", "slf4j-api", "slf4j-nop"],
+      ]),
+  },
+  {
+    name: "ActiveRecord",
+    needs: ["activerecord"],
+    command: async () => ["ruby", pathOf("active_record_app.rb")],
+  },
+  {
+    name: "SQLAlchemy on asyncpg",
+    needs: ["sqlalchemy", "asyncpg"],
+    command: () => python("sqlalchemy, asyncpg, greenlet", "sqlalchemy_app.py"),
+  },
+  {
+    name: "postgres.js",
+    needs: [],
+    command: async () => ["node", pathOf("postgres_js_app.ts")],
   },
 ];
 

@@ -131,6 +131,11 @@ const needs = {
   sqlalchemy: async () => (await findPython("sqlalchemy, psycopg2")) !== undefined,
   asyncpg: async () => (await findPython("asyncpg")) !== undefined,
   django: async () => (await findPython("django, psycopg2")) !== undefined,
+  "Spring JDBC and HikariCP": async () =>
+    ["spring3-jdbc", "spring3-transaction", "HikariCP"].every((name) =>
+      existsSync(`/usr/share/java/${name}.jar`),
+    ),
+  activerecord: () => runs("ruby", "-e require 'active_record'; require 'pg'"),
 } as const satisfies Record<string, () => Promise<boolean>>;
 
 export type Need = keyof typeof needs;
