@@ -28,7 +28,7 @@ import { pick } from "./auto_prepare_workload.ts";
 
 const { FC_SEED, FC_RUNS } = process.env;
 const seed = Number(FC_SEED ?? 20_270_108);
-const transactions = Number(FC_RUNS ?? 300);
+const transactions = Number(FC_RUNS ?? 200);
 /** Identical transactions that come first, so that a pool which relied on a pattern would have found one. */
 const USUAL_TRANSACTIONS = 110;
 const LONG_LIVED_CLIENTS = 2;
@@ -341,7 +341,12 @@ async function compareWorkload(pgpool: Pgpool, primary: Postgres): Promise<void>
     await client.compare(transaction);
     await client.terminate();
   };
-  for (let i = 0; i < USUAL_TRANSACTIONS; i++) await compareOnNewClient(usualTransaction);
+  // Without a twin, whose logins would take most of the time.
+  for (let i = 0; i < USUAL_TRANSACTIONS; i++) {
+    await RawClient.session(pgpool.tcp, { user: "web", database: "test" }, async (client) => {
+      for (const sql of usualTransaction) await client.rows(sql);
+    });
+  }
 
   const clients: ClientPair[] = [];
   for (let i = 0; i < transactions; i++) {

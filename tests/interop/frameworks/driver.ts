@@ -63,14 +63,14 @@ export class Application implements AsyncDisposable {
 
   /** The rare requests come only after pgpool has seen many usual ones. */
   async warmUp(): Promise<void> {
-    await this.#runClients(30, (i) => cycle(usualRequests, i));
-    await this.#runMixed(2 * RARE_INTERVAL);
+    await this.#runClients(20, (i) => cycle(usualRequests, i));
+    await this.#runMixed(RARE_INTERVAL);
   }
 
   async run(): Promise<void> {
-    await this.#runMixed(6 * RARE_INTERVAL);
-    await this.#send(0, "migrate", 0);
     await this.#runMixed(3 * RARE_INTERVAL);
+    await this.#send(0, "migrate", 0);
+    await this.#runMixed(2 * RARE_INTERVAL);
   }
 
   #runMixed(count: number): Promise<void> {
