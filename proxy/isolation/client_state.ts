@@ -17,6 +17,7 @@ import type { ReportedParameters } from "../server/reported_parameters.ts";
 import { createsInTemp, ISOLATION, type SessionSettings } from "../server/session_settings.ts";
 import type { NodeStatementLabel, PooledState, Restoration } from "../session/handler/ports.ts";
 import type { Session } from "../session/session.ts";
+import type { StatementText } from "../session/statements/peek_statement.ts";
 import { ConnectionFit } from "./connection_fit.ts";
 import type { ConnectionState } from "./connection_state.ts";
 import { DeferredInspection } from "./inspection/deferred_inspection.ts";
@@ -174,6 +175,25 @@ export class ClientState implements PooledState {
     if (this.localSettings.affectsParsingOn(node)) return true;
     if (tracker?.hasUnnamedChanges(node) || tracker?.mayBePinnedByTemporaries(node)) return true;
     return this.connectionOf(node)?.driftAffectsParsing === true;
+  }
+
+  /** See `ConnectionFit.beforeStatement`. */
+  beforeStatement(
+    analysis: StatementAnalysis,
+    sql: string,
+    isAlone: boolean,
+    isMovable: boolean,
+  ): void {
+    this.fit.beforeStatement(analysis, sql, isAlone, isMovable);
+  }
+
+  setBlock(staysMovable: boolean, log: readonly StatementText[] | undefined): void {
+    this.fit.setBlock(staysMovable, log);
+  }
+
+  /** Defined if that statement would see another client's state on the connection. */
+  conflictOn(connection: ConnectionState): PgpoolError | undefined {
+    return this.mode === "session" ? undefined : this.fit.conflictOn(connection);
   }
 
   recordStatement(

@@ -243,7 +243,7 @@ export class ClientLeases
 
   beforeStatement(analysis: StatementAnalysis, sql: string, isAlone: boolean): "wait" | undefined {
     const { isReplayable = false } = this.host.session.router.transaction.block;
-    this.state.fit.beforeStatement(analysis, sql, isAlone, isReplayable);
+    this.state.beforeStatement(analysis, sql, isAlone, isReplayable);
     for (const lease of this.#leases) {
       if (lease?.server === undefined || lease.isBusy) continue;
       const { state: connection } = lease.server;
@@ -260,7 +260,7 @@ export class ClientLeases
   }
 
   setBlock(staysMovable: boolean, log: readonly StatementText[] | undefined): void {
-    this.state.fit.setBlock(staysMovable, log);
+    this.state.setBlock(staysMovable, log);
   }
 
   isSuitable({ id }: NodeLink): boolean {
@@ -269,9 +269,8 @@ export class ClientLeases
 
   conflictOn({ id }: NodeLink): PgpoolError | undefined {
     const lease = this.#leases[id];
-    if (this.mode === "session" || lease?.connection === undefined || lease.isBusy)
-      return undefined;
-    return this.state.fit.conflictOn(lease.connection);
+    const connection = lease?.isBusy === false ? lease.connection : undefined;
+    return connection && this.state.conflictOn(connection);
   }
 
   /** Defined if the connection can be released once its pending responses have arrived. */

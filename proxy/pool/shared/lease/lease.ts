@@ -169,7 +169,7 @@ export class Lease implements Conn, Borrower, ConnHandler, ClientLease, SetupObs
   }
 
   beforeStatement(analysis: StatementAnalysis, sql: string, isAlone: boolean): void {
-    this.#owner.state.fit.beforeStatement(analysis, sql, isAlone, false);
+    this.#owner.state.beforeStatement(analysis, sql, isAlone, false);
   }
 
   fitOf(connection: ConnectionState): Fit {
