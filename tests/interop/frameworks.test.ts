@@ -36,6 +36,8 @@ type Framework = {
   readonly command: () => Promise<Command>;
   /** Whether the database has the trigger of history.sql. */
   readonly hasHistory?: boolean;
+  /** Requests of new clients that make a setting when their block can no longer move. Each needs a login. */
+  readonly lateSetters?: readonly string[];
 };
 
 const frameworks: readonly Framework[] = [
@@ -44,6 +46,7 @@ const frameworks: readonly Framework[] = [
     needs: ["django"],
     command: () => python("django, psycopg2", "django_app.py"),
     hasHistory: true,
+    lateSetters: ["report"],
   },
   {
     name: "Spring with HikariCP",
@@ -126,8 +129,14 @@ async function runApplication(
   });
   await application.warmUp();
   const [onPrimary, onStandby] = [countLogins(primary, database), countLogins(standby, database)];
+  const countLateSetters = () =>
+    application.responses.filter(({ request }) =>
+      framework.lateSetters?.includes(request.split(" ")[1] ?? ""),
+    ).length;
+  const lateSettersBefore = countLateSetters();
   await application.run();
   return {
+    loginsMax: POOL_SIZE + countLateSetters() - lateSettersBefore,
     responses: application.responses,
     logins: {
       primary: countLogins(primary, database) - onPrimary,
@@ -186,7 +195,9 @@ for (const framework of frameworks) {
           const logins = `server logins after the warm-up: ${JSON.stringify(actual.logins)}`;
           expect(differences.slice(0, 5), `${differences.length} differ; ${logins}`).toEqual([]);
           expect(actual.contents).toEqual(expected.contents);
-          expect(Math.max(...Object.values(actual.logins)), logins).toBeLessThanOrEqual(POOL_SIZE);
+          expect(Math.max(...Object.values(actual.logins)), logins).toBeLessThanOrEqual(
+            actual.loginsMax,
+          );
         },
         TIMEOUT_MS,
       );

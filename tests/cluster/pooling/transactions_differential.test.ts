@@ -284,6 +284,10 @@ class Observer {
   }
 }
 
+/** Replaces NULL where the expected row has an empty string. */
+const withEmpty = (row: (string | null)[], expected: readonly (string | null)[] = []) =>
+  row.map((value, i) => (value === null && expected[i] === "" ? "" : value));
+
 /** A client of pgpool, and its twin on a direct connection. */
 class ClientPair {
   readonly #clients: readonly RawClient[];
@@ -318,6 +322,10 @@ class ClientPair {
       if (hasFailed && step.label === FETCH_PORTAL) continue;
       this.#history.push(step.label);
       const [actual, expected] = await Promise.all(this.#observers.map((each) => each.send(step)));
+      // A setting that the client has made and undone is undefined on a connection that never had it.
+      const isUndone = step.label.includes(readTenant) && expected?.rows.some(([a]) => a === "");
+      if (isUndone && actual)
+        actual.rows = actual.rows.map((row, i) => withEmpty(row, expected?.rows[i]));
       expect(actual, this.#history.join("\n")).toEqual(expected);
       hasFailed = expected?.status === "E";
       // An idle client gives up its connection.

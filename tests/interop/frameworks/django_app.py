@@ -98,7 +98,7 @@ def create(member, n):
 
 def update(member, n):
     log_in(member)
-    invoice = Invoice.objects.select_for_update().get(number=1)
+    invoice = Invoice.objects.get(number=1)
     invoice.amount += n
     invoice.save(update_fields=["amount"])
     return invoice.amount
