@@ -1,4 +1,5 @@
 /** The custom settings that a client's own SQL reads and defines. */
+import { nextToken } from "../syntax/tokens.ts";
 import { mayBeCustom, type Setting } from "./code/findings.ts";
 import type { StatementAnalysis } from "./statement_analysis.ts";
 import { analyzeStatementCode } from "./statement_code.ts";
@@ -20,8 +21,7 @@ export const noCustomSettings: CustomSettingUse = {
   definedFirst: [],
 };
 
-const PROLOGUE_LENGTH_MAX = 8192;
-const mayRead = /\b(?:from|into|update|table|call|do|show|current_setting)\b/;
+const readingWords = ["from", "into", "update", "table", "call", "do", "show", "current_setting"];
 const inQuery = /current_setting/i;
 const inOtherStatement = /current_setting|\b(?:show|do)\b/i;
 
@@ -38,10 +38,20 @@ export function customSettingUseOf(analysis: StatementAnalysis, sql: string): Cu
 }
 
 /** The complete statements before the first that may read a setting, in lowercase. */
-function prologueOf(sql: string): string {
-  const start = sql.slice(0, PROLOGUE_LENGTH_MAX).toLowerCase();
-  const end = mayRead.exec(start)?.index ?? start.length;
-  return start.slice(0, start.lastIndexOf(";", end) + 1);
+function prologueOf(sql: string, { userFunctions }: StatementAnalysis): string {
+  const readers = new Set([
+    ...readingWords,
+    ...userFunctions.map(({ name }) => name.toLowerCase()),
+  ]);
+  let end = 0;
+  for (let token = nextToken(sql, 0); token !== undefined; token = nextToken(sql, token.to)) {
+    const { kind, from, to } = token;
+    if (kind === "sign" && sql[from] === ";") end = to;
+    const name =
+      kind === "word" || kind === "quoted" ? sql.slice(from, to).replaceAll('"', "") : "";
+    if (readers.has(name.toLowerCase())) break;
+  }
+  return sql.slice(0, end).toLowerCase();
 }
 
 function findUse(analysis: StatementAnalysis, sql: string): CustomSettingUse {
@@ -53,7 +63,7 @@ function findUse(analysis: StatementAnalysis, sql: string): CustomSettingUse {
   const code = isScanned ? analyzeStatementCode(sql) : undefined;
   // The parser does not see the statements of a DO block.
   if (!isQuery && code?.commands.has("do")) defined.push(...code.changedSettings);
-  const prologue = multiStatement && defined.length > 0 ? prologueOf(sql) : "";
+  const prologue = multiStatement && defined.length > 0 ? prologueOf(sql, analysis) : "";
   const use = {
     readsAny: [...(code?.readSettings ?? [])].some((name) => name?.includes(".")),
     unguarded: [...(code?.unguardedSettings ?? [])],

@@ -89,6 +89,7 @@ describe("a custom setting that the client never made is undefined", () => {
       ["SELECT author()"],
       ["BEGIN", "SELECT FROM audit", write, "COMMIT"],
       ["BEGIN", "SET LOCAL app.other = 1", write, "COMMIT"],
+      ["SELECT author(); SET LOCAL app.author = 'bob'"],
     ]) {
       await run(...statements);
       expect([reader, await run(...reader)]).toEqual([reader, null]);
@@ -245,6 +246,7 @@ describe("a custom setting that the client never made is undefined", () => {
       ["BEGIN", set],
       ["BEGIN", "SELECT sign_in()"],
       [`BEGIN; ${set}; ${write}`],
+      [`BEGIN; SELECT set_config('app.author', '/update/1; from', true); ${write}`],
       ["BEGIN", "SET LOCAL app.tenant = 1", set],
       ["BEGIN", "SELECT 1", "COMMIT", "BEGIN", set],
     ]) {
