@@ -11,6 +11,8 @@ import { unscanned } from "../catalog/code_effects.ts";
 import { skipUntilSync } from "../server/backend_query.ts";
 import { QUERY_TIMEOUT_MS } from "../server/internal_query.ts";
 import type { ReportedParameters } from "../server/reported_parameters.ts";
+import { concatenated } from "../session/protocol/partial_frame.ts";
+import { endsRequest, type NodeLink } from "../session/protocol/pending_response.ts";
 import type { ClientState } from "./client_state.ts";
 import type { Fit } from "./connection_fit.ts";
 import type { ConnectionState } from "./connection_state.ts";
@@ -22,6 +24,8 @@ export type { Fit };
 
 /** A statement waits for the check of the catalogs, and is inspected if that times out. */
 const CHECK_TIMEOUT_MS = 1000;
+/** Above this size, a second write costs less than a copy. */
+const COPIED_SIZE_MAX = 16 * 1024;
 const noDiscards: readonly string[] = [];
 const forHandover = { reason: "client_change" } as const;
 
@@ -34,6 +38,14 @@ export interface SetupObserver {
 }
 
 const DISCARD_PLANS = "DISCARD PLANS";
+
+const mayCopy = ({
+  statement,
+  containsCopy,
+  multiStatement,
+  isAnalysed,
+}: StatementAnalysis): boolean =>
+  statement.kind === "copy" || containsCopy || (multiStatement && !isAnalysed);
 
 export class ConnectionSetup {
   readonly #client: ClientState;
@@ -51,6 +63,10 @@ export class ConnectionSetup {
   #cancel: "none" | "sent" | "ignored" = "none";
   /** The last connection's parameters when it was acquired. */
   #reported: ReportedParameters | undefined;
+  /** The direction of the last data since the connection was acquired. */
+  #lastTraffic: "none" | "sent" | "received" = "none";
+  /** Whether the next statement is in a transaction block whose BEGIN the fast path may not record. */
+  isInFastPathBlock = false;
 
   constructor(client: ClientState, node: NodeId) {
     this.#client = client;
@@ -89,6 +105,7 @@ export class ConnectionSetup {
 
   /** Called on acquire. `start` or `run` must follow. */
   plan(connection: ConnectionState, isOtherClient: boolean): void {
+    this.#lastTraffic = "none";
     const mustCheck = this.#client.pool.implicitCode.catalog.onAcquire(this.#node);
     this.#unplanned = mustCheck ? { isOtherClient } : undefined;
     if (!mustCheck) this.#plan(connection, isOtherClient);
@@ -177,9 +194,8 @@ export class ConnectionSetup {
     }
   }
 
-  // ---------------------------------------------------------------- pipelined setup
+  // ---------------------------------------------------------------- traffic
 
-  /** If true, all traffic must pass through `send` and `read`. */
   get isPipelined(): boolean {
     return this.#pipelined !== undefined;
   }
@@ -190,8 +206,19 @@ export class ConnectionSetup {
   }
 
   /** Returns false for backpressure. */
-  send(bytes: Uint8Array): boolean {
-    return (this.#pipelined as PipelinedSetup).send(bytes);
+  send({ backend: { conn }, codeUse }: ConnectionState, bytes: Uint8Array): boolean {
+    const { callCheck } = codeUse;
+    const pipelined = this.#pipelined;
+    this.#lastTraffic = "sent";
+    const checksum = callCheck.isActive && callCheck.onSend(bytes) && codeUse.dueChecksum;
+    if (!checksum) return (pipelined ?? conn).send(bytes);
+    const check = callCheck.add(checksum);
+    if (pipelined === undefined && bytes.length <= COPIED_SIZE_MAX)
+      return conn.send(concatenated([bytes, check]));
+    const isWritable = (pipelined ?? conn).send(bytes);
+    if (pipelined === undefined) return conn.send(check) && isWritable;
+    pipelined.sendInternal(check);
+    return isWritable;
   }
 
   /** Returns the bytes for the session, or undefined if the setup has failed. */
@@ -200,17 +227,21 @@ export class ConnectionSetup {
     chunk: Uint8Array,
     observer: SetupObserver,
   ): Uint8Array | undefined {
-    const pipelined = this.#pipelined as PipelinedSetup;
-    const responses = pipelined.read(chunk);
-    if (pipelined.isFinished) {
+    const { callCheck } = connection.codeUse;
+    const pipelined = this.#pipelined;
+    this.#lastTraffic = "received";
+    const responses = pipelined === undefined ? chunk : pipelined.read(chunk);
+    if (pipelined?.isFinished) {
       this.#endPipelined(connection, pipelined);
       if (pipelined.state !== "done") {
+        callCheck.stop();
         observer.onSetupFailed(pipelined.skipped);
         return undefined;
       }
     }
-    if (pipelined.takeDrain()) observer.onDrain();
-    return responses;
+    const forSession = callCheck.isActive ? callCheck.read(responses) : responses;
+    if (pipelined?.takeDrain()) observer.onDrain();
+    return forSession;
   }
 
   #endPipelined(connection: ConnectionState, pipelined: PipelinedSetup): void {
@@ -227,6 +258,8 @@ export class ConnectionSetup {
 
   /** Returns false if the setup had not completed. */
   onRelease(connection: ConnectionState): boolean {
+    this.isInFastPathBlock = false;
+    connection.codeUse.takeSuspectCalls();
     connection.ddl.reset(this.#client.pool.implicitCode.pendingDdl);
     if (connection.onRelease()) this.#client.countReset(this.#node);
     if (this.#pipelined === undefined) return true;
@@ -262,6 +295,35 @@ export class ConnectionSetup {
     return true;
   }
 
+  // ---------------------------------------------------------------- called functions
+
+  /** Starts to count requests, so that a check can follow the transaction. Otherwise a probe does. */
+  #prepareCallCheck({ codeUse }: ConnectionState, analysis: StatementAnalysis): void {
+    const { pool, mode, host } = this.#client;
+    const { callCheck } = codeUse;
+    codeUse.onStatement(analysis, this.isInFastPathBlock);
+    this.isInFastPathBlock = false;
+    if (mayCopy(analysis)) {
+      this.#lastTraffic = "sent"; // counting must not start before the COPY has ended
+      callCheck.onCopy();
+      return;
+    }
+    if (callCheck.isActive || mode === "session") return;
+    const mayCall = codeUse.hasCalls || analysis.executed.length > 0;
+    if (!mayCall && !pool.implicitCode.callsVolatile(this.#node, analysis)) return;
+    const link = host.session.linkTo(this.#node);
+    if (link === undefined) return;
+    if (this.#lastTraffic === "none") callCheck.start(false);
+    else if (this.#isQuiet(link)) callCheck.start(link.inSegment);
+  }
+
+  /** Whether no ReadyForQuery is outstanding, and the next byte from the server begins a message. */
+  #isQuiet({ queue, hasReadAll }: NodeLink): boolean {
+    if (this.#lastTraffic === "sent" || !hasReadAll) return false;
+    for (let at = 0; at < queue.size; at++) if (endsRequest(queue.at(at))) return false;
+    return this.#client.leaseOf(this.#node)?.canGuard === true;
+  }
+
   // ---------------------------------------------------------------- sequences
 
   /** Whether currval() or lastval() may need the client's last connection. */
@@ -280,6 +342,7 @@ export class ConnectionSetup {
     sql: string,
     connection: ConnectionState | undefined,
   ): "reserve" | "end" | undefined {
+    if (connection !== undefined) this.#prepareCallCheck(connection, analysis);
     return this.#sequences.record(analysis, sql, connection);
   }
 

@@ -18,6 +18,7 @@ import {
   worseOf,
 } from "../../catalog/code_effects.ts";
 import type { DatabaseCatalog } from "../../catalog/database_catalog.ts";
+import { type FunctionChecksum, functionChecksumOf } from "../../catalog/function_checksums.ts";
 import type { IsolationFacts } from "../../catalog/isolation_facts.ts";
 import type { ModelSource } from "../../catalog/model_source.ts";
 import type { PlanRisk } from "../../catalog/plan_risk.ts";
@@ -140,6 +141,20 @@ export class ImplicitCode {
     const { isolation: facts } = this.catalog.sourceOn(node);
     for (const { name } of userFunctions) if (facts?.isVolatile(name)) return true;
     return false;
+  }
+
+  /** Whether the statement reaches no code that is known to be newer than the model. */
+  isScanned(node: NodeId, analysis: StatementAnalysis): boolean {
+    const { changes } = this.catalog.sourceOn(node);
+    if (typeof changes === "string") return changes === "none";
+    return effectOfStatement(changes, analysis) === undefined;
+  }
+
+  /** Undefined if the server cannot confirm that these functions are unchanged. */
+  checksumOf(node: NodeId, names: readonly string[]): FunctionChecksum | undefined {
+    const { model } = this.catalog.sourceOn(node);
+    if (model === undefined || !this.catalog.dialect.hasTransactionIds) return undefined;
+    return functionChecksumOf(model, names);
   }
 
   /** Whether the statement may run a function of the user's, also through a trigger, view or policy. */

@@ -9,11 +9,13 @@ import type { Log } from "../../../core/base/ports.ts";
 import type { NodeId } from "../../../core/base/state.ts";
 import type { IsolationCause } from "../../../core/reports/isolation/isolation.ts";
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
+import { unscanned } from "../../catalog/code_effects.ts";
 import { isPermissionDenied } from "../../server/internal_query.ts";
 import { customNamesOf, type SessionSettings } from "../../server/session_settings.ts";
 import type { NodeStatementLabel, Restoration } from "../../session/handler/ports.ts";
 import { maySet } from "../../session/protocol/effects.ts";
 import type { Session } from "../../session/session.ts";
+import type { SuspectCalls } from "../code/code_use.ts";
 import type { ConnectionState } from "../connection_state.ts";
 import type { PoolContext } from "../pool_context.ts";
 import { Assignments } from "../settings/assignments.ts";
@@ -298,6 +300,22 @@ export class SessionStateTracker {
     const state = this.#stateOf(node);
     if (!state.needsInspection) state.cause = cause ?? state.cause;
     this.isDirty = state.needsInspection = state.hasUnnamed = true;
+  }
+
+  /** The transaction that has just ended may have run functions that the model does not describe. */
+  onSuspectCalls(node: NodeId, { calls, hasChanged }: SuspectCalls): void {
+    const { pool } = this.#deps;
+    const state = this.#stateOf(node);
+    if (!state.needsInspection) state.cause = unscanned.cause;
+    this.isDirty = state.needsInspection = state.needsProbe = state.needsFullProbe = true;
+    if (!hasChanged) return;
+    // The inspection then learns the names of the new code's settings.
+    pool.implicitCode.catalog.sourceOn(node).requestCheck();
+    state.hasUnnamed = state.ranAlone = true;
+    for (const { sql, analysis } of calls) {
+      this.#recordCustomSettings(sql, analysis, unscanned.cause);
+      state.untracked.record(pool, sql, analysis);
+    }
   }
 
   retryUnreadable(node: NodeId): void {

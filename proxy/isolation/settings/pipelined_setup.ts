@@ -70,6 +70,10 @@ export class PipelinedSetup {
   readonly #queued: Uint8Array[] = [];
   #capacity = BUFFER_SIZE_MAX;
   #isSynced = false;
+  /** Internal requests in `#queued`, which a retry omits. */
+  #internal: Uint8Array[] | undefined;
+  /** How many internal requests follow the first Sync, so that the server runs them even after a failure. */
+  #trailingCount = 0;
   /** Whether the queue was flushed without backpressure. */
   #isDrainPending = false;
   /** The beginning of a message that must be read whole. */
@@ -95,7 +99,8 @@ export class PipelinedSetup {
 
   /** After a failure: all client data, none of which was executed. */
   get skipped(): Uint8Array[] {
-    return [...this.#unconfirmed, ...this.#queued];
+    const queued = this.#queued.filter((bytes) => !this.#internal?.includes(bytes));
+    return [...this.#unconfirmed, ...queued];
   }
 
   /** Whether bytes of the client may still have to be sent, or sent again. */
@@ -130,6 +135,19 @@ export class PipelinedSetup {
     if (!this.#isSynced) pieces.push(flushMessage);
     this.#server.send(concatenated(pieces));
     return this.#enqueue(bytes.subarray(skippable.length));
+  }
+
+  /** Sends an internal request that ends with Sync, and is harmless without the setup. Must follow `send`. */
+  sendInternal(request: Uint8Array): void {
+    if (this.#state === "committed") this.#server.send(request);
+    else if (this.#queued.length > 0) {
+      this.#internal = [...(this.#internal ?? []), request];
+      this.#queued.push(request);
+    } else {
+      if (this.#isSynced) this.#trailingCount++;
+      this.#isSynced = true;
+      this.#server.send(request);
+    }
   }
 
   /** Buffers and returns complete messages through the first Sync, up to the capacity. */
@@ -194,6 +212,7 @@ export class PipelinedSetup {
   #readInternal(bytes: Uint8Array, at: number, end: number, passed: Uint8Array[]): boolean {
     switch (bytes[at]) {
       case BACKEND.CloseComplete:
+        if (this.#state === "skipping") return false;
         this.#state = "committed";
         for (const queued of this.#queued.splice(0))
           this.#isDrainPending = this.#server.send(queued);
@@ -209,6 +228,7 @@ export class PipelinedSetup {
         return false;
       case BACKEND.ReadyForQuery:
         if (this.#state !== "committed") {
+          if (this.#trailingCount-- > 0) return false;
           this.#state = bytes[end - 1] === IDLE ? "failed" : "failed_in_transaction";
           return false;
         }
