@@ -216,7 +216,7 @@ export class ClientState implements PooledState {
     const inspectsCalls = hasCalls && (this.isPinned(node) || createsInTemp(this.#settings));
     const effect = sessionEffectOf(this.pool, node, label, analysis, inspectsCalls);
     if (label !== "Parse" && connection !== undefined) {
-      if (runsNow) this.#recordCodeUse(node, connection, analysis);
+      if (runsNow) this.#recordCodeUse(node, connection, analysis, sql);
       if (this.mode !== "session") this.#recordProcessState(node, connection, analysis, sql);
     }
     if (effect.kind !== "nothing" || analysis.settingChanges.length + analysis.prepares.length > 0)
@@ -238,16 +238,21 @@ export class ClientState implements PooledState {
     if (analysis.executed.length === 0) return;
     // EXECUTE may run on another connection than its PREPARE.
     for (const executed of this.host.session.router.executedBy(analysis)) {
-      this.#recordCodeUse(node, connection, executed.analysis);
+      this.#recordCodeUse(node, connection, executed.analysis, executed.sql);
       this.fit.record(connection, executed.analysis, executed.sql);
     }
   }
 
-  #recordCodeUse(node: NodeId, connection: ConnectionState, analysis: StatementAnalysis): void {
+  #recordCodeUse(
+    node: NodeId,
+    connection: ConnectionState,
+    analysis: StatementAnalysis,
+    sql: string,
+  ): void {
     const { implicitCode } = this.pool;
     const hasCalls = analysis.userFunctions.length > 0;
     const callsDdl = hasCalls && implicitCode.changesCode(node, analysis);
-    if (usesCatalog(analysis)) connection.codeUse.onUse(implicitCode, node, analysis);
+    if (usesCatalog(analysis)) connection.codeUse.onUse(implicitCode, node, analysis, sql);
     if (callsDdl) connection.codeUse.onChange(implicitCode);
     connection.ddl.onStatement(implicitCode.pendingDdl, analysis, callsDdl);
   }
@@ -301,6 +306,9 @@ export class ClientState implements PooledState {
   #onIdle(node: NodeId, connection: ConnectionState): void {
     const { implicitCode } = this.pool;
     connection.ddl.reset(implicitCode.pendingDdl);
+    const suspect = connection.codeUse.takeSuspectCalls();
+    if (suspect !== undefined && this.mode !== "session")
+      this.#ensureTracker().onSuspectCalls(node, suspect);
     if (connection.codeUse.onTransactionEnd(implicitCode)) {
       // The catalogs may have been checked before the commit.
       if (implicitCode.pendingDdl.isCommitting) implicitCode.catalog.sourceOn(node).requestCheck();

@@ -333,14 +333,17 @@ export class ConnectionState {
     if (hasTemporarySchema) this.#recordTempBuffers();
     // A function may have prepared or deallocated statements, and it is unknown which.
     const expected =
-      this.statements.size + Number(this.hasProbeStatement) + Number(this.#accessCheck.isPrepared);
+      this.statements.size +
+      Number(this.hasProbeStatement) +
+      Number(this.#accessCheck.isPrepared) +
+      Number(this.codeUse.callCheck.isPrepared);
     if (bySql || statements !== expected) this.#needsDeallocate = true;
   }
 
   /** Called when DEALLOCATE ALL or DISCARD ALL is sent. */
   onDeallocateAll(): void {
     this.statements.clear();
-    this.hasProbeStatement = false;
+    this.hasProbeStatement = this.codeUse.callCheck.isPrepared = false;
     this.#accessCheck.onDeallocated();
   }
 

@@ -170,6 +170,7 @@ export class Lease implements Conn, Borrower, ConnHandler, ClientLease, SetupObs
 
   beforeStatement(analysis: StatementAnalysis, sql: string, isAlone: boolean): void {
     this.#owner.state.beforeStatement(analysis, sql, isAlone, false);
+    this.setup.isInFastPathBlock = !isAlone;
   }
 
   fitOf(connection: ConnectionState): Fit {
@@ -434,9 +435,8 @@ export class Lease implements Conn, Borrower, ConnHandler, ClientLease, SetupObs
   // ---------------------------------------------------------------- from the server
 
   onData(chunk: Uint8Array): void {
-    const responses = this.setup.isPipelined
-      ? this.setup.read(this.connection as ConnectionState, chunk, this)
-      : chunk;
+    const { server } = this;
+    const responses = server === undefined ? chunk : this.setup.read(server.state, chunk, this);
     if (responses !== undefined) this.#receive(responses);
   }
 
@@ -513,8 +513,8 @@ export class Lease implements Conn, Borrower, ConnHandler, ClientLease, SetupObs
   }
 
   transmit(bytes: Uint8Array): boolean {
-    if (this.setup.isPipelined) return this.setup.send(bytes);
-    if (this.server !== undefined && !this.isBusy) return this.server.backend.conn.send(bytes);
+    if (this.server !== undefined && (this.setup.isPipelined || !this.isBusy))
+      return this.setup.send(this.server.state, bytes);
     const isNoop = bytes[0] === FRONTEND.Flush && !this.hasUnsent;
     if (this.#closed || isNoop) return true;
     this.#unsent ??= [];
