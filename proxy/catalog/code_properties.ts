@@ -34,6 +34,8 @@ export type CodeProperties = {
   readonly readsCurrval: boolean;
   /** Whether it may acquire a session-level advisory lock, as any dynamic fragment may. */
   readonly mayLock: boolean;
+  /** Whether it executes a statement or fragment that its source does not show. */
+  readonly runsDynamicSql: boolean;
 };
 
 export function propertiesOf(code: CodeAnalysis): CodeProperties {
@@ -46,6 +48,7 @@ export function propertiesOf(code: CodeAnalysis): CodeProperties {
     untrackedState: [...code.untrackedState.values()],
     hasDateLiteral: code.hasDateLiteral,
     readsCurrval: code.calls.has("currval") || code.calls.has("lastval"),
+    runsDynamicSql: code.dynamicSql === "fragment" || code.dynamicSql === "statement",
     mayLock: code.sessionObject === "likely" || code.dynamicSql === "fragment",
   };
 }

@@ -1,4 +1,5 @@
 /** Derives from the model what the isolation of clients needs. */
+import { isPlainCustomName } from "../../core/sql/analysis/code/findings.ts";
 import type { Reference } from "../../core/sql/analysis/code/references.ts";
 import { nameKey } from "./catalog_filters.ts";
 import {
@@ -9,7 +10,7 @@ import {
   untrackedStateOf,
 } from "./code_effects.ts";
 import { type Causes, type CodeGraph, type CodeNode, nodeOf, nodesOf } from "./code_graph.ts";
-import { mayChangeBuiltin, type SettingName } from "./code_properties.ts";
+import { mayChangeBuiltin, SETTINGS_MAX, type SettingName } from "./code_properties.ts";
 import { type DatabaseModel, derived } from "./database_model.ts";
 import { type PlanRisk, planRiskOf } from "./plan_risk.ts";
 import { SettingFacts } from "./setting_facts.ts";
@@ -31,7 +32,11 @@ export type IsolationFacts = {
   readonly planRisk: PlanRisk;
   /** The settings that the code may set for the session. Those of extensions come last. */
   readonly settings: readonly SettingName[];
+  /** The custom settings that the user's code reads. */
+  readonly readSettings: readonly string[];
   readonly customSettings: SettingFacts;
+  /** What runs code that executes SQL which its source does not show. */
+  readonly dynamicCallers: CodeEffects;
   /** What runs a function of the user's, which a migration can replace. */
   readonly functionCallers: CodeEffects;
   /** What runs one that is declared VOLATILE, and so may be meant to have side effects. */
@@ -61,6 +66,10 @@ export const isolationFactsOf = derived((model): IsolationFacts => {
   const volatile = replaceable.filter(({ volatility }) => volatility === "v");
   const volatileNames = new Set(volatile.map(({ name }) => nameKey(name)));
   const readingCurrval = graph.units.filter(({ properties }) => properties.readsCurrval);
+  const dynamic = graph.units.filter(({ properties }) => properties.runsDynamicSql);
+  const read = graph.units.flatMap(({ node, properties }) =>
+    graph.isInExtension(node) ? [] : properties.readSettings,
+  );
   return {
     effects,
     untrackedState,
@@ -70,6 +79,11 @@ export const isolationFactsOf = derived((model): IsolationFacts => {
         : nodesOf(model, reference).flatMap((node) => untrackedState.get(node) ?? []),
     planRisk: planRiskOf(graph),
     settings: graph.units.flatMap(({ properties }) => properties.sessionSettings),
+    readSettings: [...new Set(read)].filter(isPlainCustomName).slice(0, SETTINGS_MAX),
+    dynamicCallers: callersOfNodes(
+      graph,
+      dynamic.map(({ node }) => node),
+    ),
     customSettings: new SettingFacts(graph),
     functionCallers: callersOfNodes(graph, replaceable.map(nodeOf)),
     volatileCallers: callersOfNodes(graph, volatile.map(nodeOf)),

@@ -113,8 +113,8 @@ export function analyzeTree(tree: string): CodeProperties {
     effect = found("session_setting", !areCustom(sessionSettings));
   else if (mayLock || untrackedState.length > 0) effect = found("session_object", false);
   const settings = { readSettings, unguardedSettings, changedSettings, sessionSettings };
-  const readsCurrval = has(currval);
-  return { effect, ...settings, untrackedState, mayLock, readsCurrval, hasDateLiteral: false };
+  const calls = { mayLock, readsCurrval: has(currval), runsDynamicSql: has(dynamicSql) };
+  return { effect, ...settings, ...calls, untrackedState, hasDateLiteral: false };
 }
 
 /** A call with constant arguments. */

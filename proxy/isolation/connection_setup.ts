@@ -11,12 +11,14 @@ import { unscanned } from "../catalog/code_effects.ts";
 import { skipUntilSync } from "../server/backend_query.ts";
 import { QUERY_TIMEOUT_MS } from "../server/internal_query.ts";
 import type { ReportedParameters } from "../server/reported_parameters.ts";
+import type { SequenceGuard } from "../session/handler/ports.ts";
 import { concatenated } from "../session/protocol/partial_frame.ts";
-import { endsRequest, type NodeLink } from "../session/protocol/pending_response.ts";
+import { endsRequest, IDLE, type NodeLink } from "../session/protocol/pending_response.ts";
 import type { ClientState } from "./client_state.ts";
 import type { Fit } from "./connection_fit.ts";
 import type { ConnectionState } from "./connection_state.ts";
 import { needsOwnPlans, planDiscardOf } from "./plans/plan_isolation.ts";
+import { DISCARD_SEQUENCES } from "./sequences/sequence_guard.ts";
 import { SequenceUse } from "./sequences/sequence_use.ts";
 import { type PipelinedSetup, withFirstRequestEnded } from "./settings/pipelined_setup.ts";
 
@@ -140,7 +142,7 @@ export class ConnectionSetup {
     this.#functionCheck = typeof discard === "boolean" ? undefined : discard.check;
     this.#discards = discard ? [this.#functionCheck ?? DISCARD_PLANS] : noDiscards;
     if (!this.#sequences.onAcquire(connection, isOtherClient, fit.wholeTransaction)) return;
-    this.#discards = ["DISCARD SEQUENCES", ...this.#discards];
+    this.#discards = [DISCARD_SEQUENCES, ...this.#discards];
     pool.isolation.record("reset", forHandover);
   }
 
@@ -336,12 +338,28 @@ export class ConnectionSetup {
     return this.#sequences.isCall(analysis);
   }
 
+  /** Called before `onExecute`. */
+  sequenceGuardOf(
+    connection: ConnectionState,
+    link: NodeLink,
+    analysis: StatementAnalysis,
+    sql: string,
+  ): SequenceGuard | undefined {
+    const isInBlock = link.status !== IDLE;
+    let guard = this.#sequences.guardOf(connection, analysis, sql, isInBlock);
+    if (analysis.executed.length === 0) return guard;
+    for (const each of this.#client.host.session.router.executedBy(analysis))
+      guard ??= this.#sequences.guardOf(connection, each.analysis, each.sql, isInBlock);
+    return guard;
+  }
+
   /** Called when a statement is sent for execution. Says whether to reserve the connection for currval(). */
   onExecute(
     analysis: StatementAnalysis,
     sql: string,
     connection: ConnectionState | undefined,
   ): "reserve" | "end" | undefined {
+    this.#client.pool.implicitCode.recordReadSettings(analysis, sql);
     if (connection !== undefined) this.#prepareCallCheck(connection, analysis);
     return this.#sequences.record(analysis, sql, connection);
   }

@@ -8,7 +8,7 @@ import { HEADER_SIZE } from "../../../core/wire/frame.ts";
 import { encodeFrontend } from "../../../core/wire/frontend.ts";
 import { encodeText } from "../../../core/wire/text.ts";
 import { type FunctionChecksum, functionChecksumSql } from "../../catalog/function_checksums.ts";
-import { closeOf, parseOf, syncMessage } from "../../session/protocol/internal_messages.ts";
+import { closeOf, parseOf, runMessagesOf, syncMessage } from "../../session/protocol/internal_messages.ts";
 import { latin1Text, readyWith } from "../../session/protocol/messages.ts";
 import { concatenated } from "../../session/protocol/partial_frame.ts";
 import { IDLE, IN_TRANSACTION } from "../../session/protocol/pending_response.ts";
@@ -16,11 +16,19 @@ import { fieldOf, int32 } from "../../session/protocol/server_frames.ts";
 
 /** Named, since the client may still use its unnamed statement. */
 const STATEMENT = "pgpool_call_check";
+const SET_STATEMENT = "pgpool_call_isolation";
+/** A deferrable transaction would wait for a safe snapshot. SET TRANSACTION warns outside a block. */
+const SET_ISOLATION = "SET transaction_isolation = 'read committed'";
 const INSUFFICIENT_PRIVILEGE = "42501";
 /** In a DataRow, after the column count and the length. */
 const VALUE_OFFSET = HEADER_SIZE + 6;
 
-const prepareMessages = concatenated([closeOf(STATEMENT), parseOf(STATEMENT, functionChecksumSql)]);
+const setMessages = concatenated(runMessagesOf(SET_STATEMENT));
+/** The Parse of the query takes a snapshot, so it follows the SET. */
+const prepareMessages = concatenated([
+  ...[closeOf(SET_STATEMENT), parseOf(SET_STATEMENT, SET_ISOLATION), setMessages],
+  ...[closeOf(STATEMENT), parseOf(STATEMENT, functionChecksumSql)],
+]);
 const noBytes = new Uint8Array();
 const messageCache = new WeakMap<FunctionChecksum, Uint8Array>();
 
@@ -76,6 +84,10 @@ export class CallCheck {
   #delayed: { readonly pieces: Uint8Array[]; readonly status: number } | undefined;
   /** The beginning of a message that must be read whole. */
   #partial: Uint8Array = noBytes;
+
+  get preparedCount(): number {
+    return this.isPrepared ? 2 : 0;
+  }
 
   /** Must be called between messages, while no ReadyForQuery is outstanding. */
   start(isInSegment: boolean): void {
@@ -140,8 +152,7 @@ export class CallCheck {
       found: undefined,
     });
     this.isPrepared = this.#isLastSent = true;
-    const messages = messagesOf(checksum);
-    return isPrepared ? messages : concatenated([prepareMessages, messages]);
+    return concatenated([isPrepared ? setMessages : prepareMessages, messagesOf(checksum)]);
   }
 
   // ---------------------------------------------------------------- from the server

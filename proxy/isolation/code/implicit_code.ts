@@ -11,12 +11,14 @@ import {
   type MissingPrivileges,
 } from "../../../core/reports/isolation/catalog_privileges.ts";
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
+import { customSettingUseOf } from "../../../core/sql/analysis/custom_settings.ts";
 import {
   type CodeEffect,
   type CodeEffects,
   unscanned,
   worseOf,
 } from "../../catalog/code_effects.ts";
+import { SETTINGS_MAX } from "../../catalog/code_properties.ts";
 import type { DatabaseCatalog } from "../../catalog/database_catalog.ts";
 import { type FunctionChecksum, functionChecksumOf } from "../../catalog/function_checksums.ts";
 import type { IsolationFacts } from "../../catalog/isolation_facts.ts";
@@ -52,6 +54,8 @@ export class ImplicitCode {
   readonly #deps: ImplicitCodeDeps;
   readonly catalog: DatabaseCatalog;
   readonly pendingDdl = new PendingDdl();
+  readonly #readByClients = new Set<string>();
+  readonly #refusedSettings = new Set<string>();
   #loggedRisk: string | undefined;
   readonly #loggedWarnings = new Set<string>();
 
@@ -180,12 +184,44 @@ export class ImplicitCode {
   }
 
   /**
-   * Whether DISCARD SEQUENCES must wait until a client calls currval() or lastval(). It wastes the
-   * cached values of a sequence, and could exhaust an integer column.
+   * Whether DISCARD SEQUENCES should wait until a client calls currval() or lastval(). It wastes the
+   * cached values of a sequence, and could exhaust an integer column. A call in stored code comes too late.
    */
   sparesSequences(node: NodeId): boolean {
-    const { isolation: facts, wasRefused } = this.catalog.sourceOn(node);
-    return facts?.hasCachedSequences ?? wasRefused;
+    const { isolation: facts, changes } = this.catalog.sourceOn(node);
+    return changes === "none" && facts?.hasCachedSequences === true && !facts.currvalCallers;
+  }
+
+  /** Whether the statement may reach code that executes SQL which its source does not show. */
+  runsDynamicSql(node: NodeId, analysis: StatementAnalysis): boolean {
+    const callers = this.catalog.sourceOn(node).isolation?.dynamicCallers;
+    return callers !== undefined && effectOfStatement(callers, analysis) !== undefined;
+  }
+
+  /** Called for each statement that a client executes. */
+  recordReadSettings(analysis: StatementAnalysis, sql: string): void {
+    for (const name of customSettingUseOf(analysis, sql).read) {
+      if (this.#readByClients.has(name)) continue;
+      // The oldest makes room, or one client's generated names would exclude all later ones.
+      const [oldest = ""] = this.#readByClients;
+      if (this.#readByClients.size >= SETTINGS_MAX) this.#readByClients.delete(oldest);
+      this.#readByClients.add(name);
+    }
+  }
+
+  /**
+   * The custom settings that stored code or any client reads. Dynamic SQL can make a setting of any
+   * name, and the server cannot list those, but only these have an effect.
+   */
+  readSettingsOn(node: NodeId): readonly string[] {
+    const byCode = this.catalog.sourceOn(node).isolation?.readSettings ?? [];
+    return [...byCode, ...this.#readByClients].filter((name) => !this.#refusedSettings.has(name));
+  }
+
+  /** A query of those has failed. The error names the setting that an extension hides. */
+  onSettingRefused({ detail = "" }: BackendRefused): void {
+    for (const [name] of detail.toLowerCase().matchAll(/[\w$]+(?:\.[\w$]+)+/g))
+      if (this.#refusedSettings.size < SETTINGS_MAX) this.#refusedSettings.add(name);
   }
 
   /** Whether the statement calls a function that runs SQL, or one that was not scanned. */

@@ -1,5 +1,6 @@
 /** Queries all session state of a connection, which takes milliseconds. */
 
+import { BackendRefused } from "../../../core/auth/client.ts";
 import { type CatalogQuery, inOwnTransaction } from "../../catalog/catalog_read.ts";
 import type { UnreadableCode } from "../../catalog/unreadable_code.ts";
 import type { Backend } from "../../server/backend.ts";
@@ -49,7 +50,12 @@ export async function inspectClient(
       ...listedSettings(engine.config),
     ]),
   ];
-  const state = await inspect(connection, { own: [...own], suspected }, user, assignments);
+  const known = new Set([...own, ...suspected]);
+  const read = new Set(implicitCode.readSettingsOn(backend.node)).difference(known);
+  const query = { own: [...own], suspected, read: [...read] };
+  const state = await inspect(connection, query, user, assignments, (error) =>
+    implicitCode.onSettingRefused(error),
+  );
   return { ...state, unreadable };
 }
 
@@ -58,16 +64,21 @@ export async function inspect(
   query: InspectOptions,
   user: string,
   assignments?: Assignments,
+  onRefused?: (error: BackendRefused) => void,
 ): Promise<SessionState> {
+  const { read = [] } = query;
   const result = await internalQuery(connection.backend, sessionStateSql(query)).catch(
     (error: unknown) => {
-      if (!isPermissionDenied(error) || query.suspected.length === 0) throw error;
+      if (error instanceof BackendRefused && read.length > 0) onRefused?.(error);
+      else if (!isPermissionDenied(error) || query.suspected.length === 0) throw error;
       return undefined;
     },
   );
   // An extension may hide a setting from this user.
-  if (result === undefined)
-    return inspect(connection, { ...query, suspected: [] }, user, assignments);
+  if (result === undefined) {
+    const suspected = read.length > 0 ? query.suspected : [];
+    return inspect(connection, { own: query.own, suspected }, user, assignments);
+  }
   const { row, timeout } = result;
   const { values } = connection.settings;
   const isChosen = (name: string, value: string) =>

@@ -57,6 +57,8 @@ export type InspectOptions = {
   readonly own: readonly string[];
   /** Custom settings that a function may have set. */
   readonly suspected: readonly string[];
+  /** Custom settings that are read somewhere, and that dynamic SQL may have set. */
+  readonly read?: readonly string[];
 };
 
 /** Terminates a client whose session state on a node cannot be restored. */
@@ -152,19 +154,17 @@ export function untrackedStateOf(analysis: StatementAnalysis, sql: string): Untr
 export const listedSettings = ({ custom_setting_list }: Config): readonly string[] =>
   custom_setting_list.map((name) => name.toLowerCase());
 
-/**
- * Custom setting names in the SQL, such as `app.user`. pg_settings omits these. `runsArguments`: it
- * calls a function that may execute a string as a statement.
- */
+/** Custom setting names in the SQL, such as `app.user`. pg_settings omits these. */
 export function customSettingsIn(
   analysis: StatementAnalysis,
   sql: string,
-  runsArguments = false,
+  passed: readonly string[] = [],
 ): readonly string[] {
   const names = analysis.settingChanges.flatMap(({ name, isLocal }) =>
     isLocal ? [] : (name ?? []),
   );
-  if (runsArguments || mayContainCode(analysis, sql)) names.push(...namesInCode(sql));
+  if (mayContainCode(analysis, sql)) names.push(...namesInCode(sql));
+  names.push(...passed.flatMap(namesInCode));
   return names.filter((name) => name.includes(".") && isAscii(name));
 }
 
@@ -208,7 +208,7 @@ const changedSql = (names: readonly string[]): string => `(
     ELSE value OPERATOR(pg_catalog.<>) pg_catalog.set_config(name, NULL, true) END)`;
 
 /** A query that returns one row with one column. */
-export function sessionStateSql({ own, suspected }: InspectOptions): string {
+export function sessionStateSql({ own, suspected, read = [] }: InspectOptions): string {
   const named = own.flatMap((name) => [
     literal(name),
     `pg_catalog.current_setting(${literal(name)}, true)`,
@@ -222,7 +222,8 @@ export function sessionStateSql({ own, suspected }: InspectOptions): string {
     `'own', pg_catalog.json_object(ARRAY[${named.join(", ")}]::pg_catalog.text[])`,
     sessionObjectFields(),
   ];
-  if (suspected.length > 0) columns.push(`'suspected', ${changedSql(suspected)}`);
+  const others = [...suspected, ...read];
+  if (others.length > 0) columns.push(`'suspected', ${changedSql(others)}`);
   // Before the November 2024 minor releases, reverting the next call would restore a role that
   // DISCARD ALL had reset.
   columns.push(

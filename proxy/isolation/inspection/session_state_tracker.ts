@@ -9,6 +9,7 @@ import type { Log } from "../../../core/base/ports.ts";
 import type { NodeId } from "../../../core/base/state.ts";
 import type { IsolationCause } from "../../../core/reports/isolation/isolation.ts";
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
+import { passedSqlOf } from "../../../core/sql/analysis/code/passed_sql.ts";
 import { unscanned } from "../../catalog/code_effects.ts";
 import { isPermissionDenied } from "../../server/internal_query.ts";
 import { customNamesOf, type SessionSettings } from "../../server/session_settings.ts";
@@ -203,7 +204,9 @@ export class SessionStateTracker {
   ): void {
     const changesState = effect === "text" || effect === "named" || effect === "probe";
     const preparesBySql = label !== "Parse" && analysis.prepares.length > 0;
-    if (changesState) this.#recordCustomSettings(sql, analysis, cause);
+    const isExecuted = label !== "Parse" && (effect !== "nothing" || analysis.executed.length > 0);
+    const passed = isExecuted ? this.#passedSqlOf(node, sql, analysis, cause) : [];
+    if (changesState || passed.length > 0) this.#recordCustomSettings(sql, analysis, passed);
     if (label === "Parse" && changesState)
       this.#parsedState = this.#withStatement(this.#parsedState, sql, analysis);
     else if (preparesBySql)
@@ -227,7 +230,8 @@ export class SessionStateTracker {
     const hadUnnamed = state.hasUnnamed;
     const isFirst = !state.needsInspection || (effect === "probe" && !state.needsProbe);
     this.isDirty = state.needsInspection = true;
-    if (effect !== "nothing") state.untracked.record(this.#deps.pool, sql, analysis);
+    if (effect !== "nothing" || passed.length > 0)
+      state.untracked.record(this.#deps.pool, sql, analysis, passed);
     if ((executes || analysis.executed.length > 0) && this.#preparedState)
       state.untracked.addAll(this.#preparedState);
     if (analysis.executed.length > 0 && this.#parsedState)
@@ -280,11 +284,19 @@ export class SessionStateTracker {
     state.assignments.record(settingChanges, sql);
   }
 
-  #recordCustomSettings(sql: string, analysis: StatementAnalysis, cause?: IsolationCause): void {
-    const runsArguments =
-      analysis.userFunctions.length > 0 &&
-      (cause?.reason === "dynamic_statement" || cause?.reason === "code_not_scanned");
-    for (const name of customSettingsIn(analysis, sql, runsArguments)) {
+  /** The statement's strings that its functions may execute. */
+  #passedSqlOf(node: NodeId, sql: string, analysis: StatementAnalysis, cause?: IsolationCause) {
+    const { pool, host } = this.#deps;
+    const mayExecute = (each: StatementAnalysis) =>
+      each.userFunctions.length > 0 &&
+      (cause?.reason === "code_not_scanned" || pool.implicitCode.runsDynamicSql(node, each));
+    const executed = analysis.executed.length > 0 ? host.session.router.executedBy(analysis) : [];
+    const isPassed = mayExecute(analysis) || executed.some((each) => mayExecute(each.analysis));
+    return isPassed ? passedSqlOf(analysis, sql) : [];
+  }
+
+  #recordCustomSettings(sql: string, analysis: StatementAnalysis, passed: readonly string[]): void {
+    for (const name of customSettingsIn(analysis, sql, passed)) {
       this.#customSettings ??= new Set();
       this.#customSettings.add(name);
     }
@@ -313,8 +325,9 @@ export class SessionStateTracker {
     pool.implicitCode.catalog.sourceOn(node).requestCheck();
     state.hasUnnamed = state.ranAlone = true;
     for (const { sql, analysis } of calls) {
-      this.#recordCustomSettings(sql, analysis, unscanned.cause);
-      state.untracked.record(pool, sql, analysis);
+      const passed = passedSqlOf(analysis, sql);
+      this.#recordCustomSettings(sql, analysis, passed);
+      state.untracked.record(pool, sql, analysis, passed);
     }
   }
 

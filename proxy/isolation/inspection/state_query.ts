@@ -71,6 +71,7 @@ async function probe(query: StateQuery): Promise<FoundState> {
     ...own,
     ...customNamesOf(settings.values),
     ...implicitCode.catalog.settings,
+    ...(needsFullProbe ? implicitCode.readSettingsOn(connection.backend.node) : []),
     ...listedSettings(pool.engine.config),
   ]);
   const { unreadable } = implicitCode.catalog.sourceOn(connection.backend.node);

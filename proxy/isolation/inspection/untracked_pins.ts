@@ -7,6 +7,7 @@ import { BackendRefused } from "../../../core/auth/client.ts";
 import type { NodeId } from "../../../core/base/state.ts";
 import { describeCodePin } from "../../../core/reports/advice/pins.ts";
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
+import { untrackedStateIn } from "../../../core/sql/analysis/code/passed_sql.ts";
 import {
   keyOfState,
   type StateCheck,
@@ -56,8 +57,14 @@ export class UntrackedPins {
     return this.#isUnreadable && pool.implicitCode.catalog.sourceOn(node).requestRetry();
   }
 
-  record(pool: PoolContext, sql: string, analysis: StatementAnalysis): void {
-    for (const state of untrackedStateOf(analysis, sql))
+  /** `passed` is SQL that the statement's functions may execute. */
+  record(
+    pool: PoolContext,
+    sql: string,
+    analysis: StatementAnalysis,
+    passed: readonly string[] = [],
+  ): void {
+    for (const state of [...untrackedStateOf(analysis, sql), ...passed.flatMap(untrackedStateIn)])
       if (!isListed(state, pool)) this.#add({ state });
     this.#reached.add(sql, analysis);
   }

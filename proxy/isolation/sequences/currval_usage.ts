@@ -17,9 +17,14 @@ export class CurrvalUsage {
   /** By table: whether a call has ever followed an INSERT. */
   readonly #isFollowed = new Map<string, boolean>();
 
-  /** Whether an autocommit statement may be followed by a call. Each use counts as a trial. */
+  /** Whether a transaction that could do without DISCARD SEQUENCES gets one. Each use counts as a trial. */
   takeTrial(): boolean {
     return this.#trials-- > 0;
+  }
+
+  /** A call has needed a value that only a discard on acquire can tell from other clients' values. */
+  requireDiscards(): void {
+    this.#trials = Number.POSITIVE_INFINITY;
   }
 
   isExpectedAfter(table: string): boolean {
@@ -30,7 +35,6 @@ export class CurrvalUsage {
   onCall(table: string | undefined, now: number): void {
     this.isActive = true;
     this.#calledAt = now;
-    this.#trials = Number.POSITIVE_INFINITY;
     if (table !== undefined) this.#record(table, true);
   }
 

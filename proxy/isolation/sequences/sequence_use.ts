@@ -6,8 +6,10 @@ import type { NodeId } from "../../../core/base/state.ts";
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import type { Reference } from "../../../core/sql/analysis/code/references.ts";
 import { isBegin } from "../../../core/sql/analysis/transaction_end.ts";
+import type { SequenceGuard } from "../../session/handler/ports.ts";
 import type { PoolContext } from "../pool_context.ts";
 import type { CurrvalUsage } from "./currval_usage.ts";
+import { conditionalDiscardSql, DISCARD_SEQUENCES, mentionsCurrval } from "./sequence_guard.ts";
 
 /** Who may have called nextval() since the last DISCARD SEQUENCES: only the last client, or also others. */
 export type SequenceState = "none" | "own" | "foreign";
@@ -22,6 +24,8 @@ export class SequenceUse {
   usesCurrval = false;
   /** Applies to the last connection, since another client last used it. */
   #mayHaveCalledNextval = false;
+  /** Whether the client may have locked a sequence on that connection without advancing it. */
+  #mayHaveLocked = false;
   /** The target of the last INSERT, until currval() or lastval() follows. */
   #insertTable: string | undefined;
   /** Tables for which other clients need a reservation, but this client let one expire. */
@@ -57,20 +61,51 @@ export class SequenceUse {
     lone: StatementAnalysis | undefined,
   ): boolean {
     if (isOtherClient) this.#mayHaveCalledNextval = false;
+    this.#mayHaveLocked = false;
     if (isOtherClient && connection.sequenceState === "own") connection.sequenceState = "foreign";
     const mustDiscard =
       (isOtherClient && this.usesCurrval) ||
-      (connection.sequenceState === "foreign" && this.#mayCallSoon(isOtherClient, lone));
+      (connection.sequenceState === "foreign" && this.#mayCallSoon(lone));
     if (mustDiscard) connection.sequenceState = "none";
     return mustDiscard;
   }
 
-  /** The discard cannot wait for a call in the same transaction, or it would remove the client's own values. */
-  #mayCallSoon(isOtherClient: boolean, lone: StatementAnalysis | undefined): boolean {
+  /** A discard just before a call would also remove the client's own values. */
+  #mayCallSoon(lone: StatementAnalysis | undefined): boolean {
     const { implicitCode } = this.#pool;
-    if (implicitCode.sparesSequences(this.#node)) return isOtherClient && this.#usage.isActive;
-    if (lone === undefined || lone.readsCurrval) return true;
-    return !implicitCode.isKnownStateless(this.#node, lone) || this.#usage.takeTrial();
+    if (lone?.readsCurrval) return true;
+    const isStateless = lone !== undefined && implicitCode.isKnownStateless(this.#node, lone);
+    const mayWait =
+      isStateless || (implicitCode.sparesSequences(this.#node) && !lone?.userFunctions.length);
+    return !mayWait || this.#usage.takeTrial();
+  }
+
+  /** Called before `record`. Covers the calls for which `onAcquire` has not discarded the values. */
+  guardOf(
+    connection: Connection,
+    analysis: StatementAnalysis,
+    sql: string,
+    isInBlock: boolean,
+  ): SequenceGuard | undefined {
+    const { implicitCode } = this.#pool;
+    const isForeign = connection.sequenceState === "foreign";
+    if (!isForeign && !implicitCode.sparesSequences(this.#node)) return undefined;
+    if (!this.isCall(analysis) && !mayHideCall(analysis, sql)) return undefined;
+    const isProvable =
+      this.#mayHaveCalledNextval &&
+      !this.#mayHaveLocked &&
+      !implicitCode.readsCurrval(this.#node, analysis);
+    const conditional = isProvable ? conditionalDiscardSql(sql) : undefined;
+    if (this.#mayHaveCalledNextval && (conditional === undefined || !isInBlock))
+      this.#usage.requireDiscards();
+    if (!isForeign) return undefined;
+    if (conditional !== undefined) return { sql: conditional };
+    return {
+      sql: DISCARD_SEQUENCES,
+      onSuccess: () => {
+        connection.sequenceState = "own";
+      },
+    };
   }
 
   /** Called when a statement is sent for execution. Returns what follows for the connection's reservation. */
@@ -80,12 +115,12 @@ export class SequenceUse {
     connection: Connection | undefined,
   ): "reserve" | "end" | undefined {
     const hadNoState = this.#hasNoState;
+    if (connection?.sequenceState === "foreign") this.#mayHaveLocked ||= mayOnlyLock(analysis, sql);
     if (connection !== undefined && this.#mayCallNextval(analysis, sql)) {
       this.#mayHaveCalledNextval = true;
       if (connection.sequenceState === "none") connection.sequenceState = "own";
     }
     if (this.isCall(analysis)) {
-      // In a transaction block it is too late to discard, but later calls can be protected.
       if (connection !== undefined && hadNoState) this.#countCall();
       this.#insertTable = undefined;
       return "end";
@@ -102,6 +137,8 @@ export class SequenceUse {
    * state on the client's last connection is another client's.
    */
   beforeCurrval(): boolean {
+    if (this.#mayHaveCalledNextval || this.#insertTable !== undefined)
+      this.#usage.requireDiscards();
     this.#countCall();
     const isForeign = this.#hasNoState;
     this.usesCurrval = true;
@@ -143,6 +180,20 @@ function mayCallNextvalItself(analysis: StatementAnalysis, sql: string): boolean
     cache.set(analysis, mayCall);
   }
   return mayCall;
+}
+
+/** These lock a sequence as nextval() does, but need not set the session's values. */
+const mayOnlyLock = (analysis: StatementAnalysis, sql: string): boolean =>
+  ((analysis.calledFunctions.length > 0 || analysis.multiStatement) &&
+    /\b(?:setval|pg_sequence_last_value)\b/i.test(sql)) ||
+  analysis.readTables.some(({ name }) => name === "pg_sequences");
+
+/** The analysis omits calls that follow a write of the same query, and those in strings. */
+function mayHideCall(analysis: StatementAnalysis, sql: string): boolean {
+  const { multiStatement, isAnalysed, userFunctions, statement, passedSql } = analysis;
+  const mayRunCode = userFunctions.length > 0 || statement.kind === "other";
+  if (!multiStatement && isAnalysed && !mayRunCode) return false;
+  return mentionsCurrval(sql) || passedSql?.some(mentionsCurrval) === true;
 }
 
 const isInsert = ({ access }: Reference): boolean => access === "insert";

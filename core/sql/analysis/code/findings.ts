@@ -19,6 +19,10 @@ export type Setting = string | undefined;
 
 export const mayBeCustom = (name: Setting): boolean => name?.includes(".") !== false;
 
+/** Whether it is a valid custom name that is the same in any encoding. */
+export const isPlainCustomName = (name: Setting): name is string =>
+  /^[a-z_][\w$]*(?:\.[a-z_][\w$]*)+$/.test(name ?? "");
+
 export class Findings {
   /** Changes a setting beyond the transaction. */
   sessionSetting: Likelihood = "no";
