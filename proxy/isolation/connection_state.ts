@@ -336,7 +336,7 @@ export class ConnectionState {
       this.statements.size +
       Number(this.hasProbeStatement) +
       Number(this.#accessCheck.isPrepared) +
-      Number(this.codeUse.callCheck.isPrepared);
+      this.codeUse.callCheck.preparedCount;
     if (bySql || statements !== expected) this.#needsDeallocate = true;
   }
 

@@ -1,11 +1,13 @@
 /** The custom settings that a client's own SQL reads and defines. */
 import { nextToken } from "../syntax/tokens.ts";
-import { mayBeCustom, type Setting } from "./code/findings.ts";
+import { isPlainCustomName, mayBeCustom, type Setting } from "./code/findings.ts";
 import type { StatementAnalysis } from "./statement_analysis.ts";
 import { analyzeStatementCode } from "./statement_code.ts";
 
 export type CustomSettingUse = {
   readonly readsAny: boolean;
+  /** Those that it reads by a constant ASCII name. */
+  readonly read: readonly string[];
   /** Those for which it can tell an undefined setting from an empty one. */
   readonly unguarded: readonly Setting[];
   /** Any assignment defines a setting, even RESET or one that is rolled back. */
@@ -16,6 +18,7 @@ export type CustomSettingUse = {
 
 export const noCustomSettings: CustomSettingUse = {
   readsAny: false,
+  read: [],
   unguarded: [],
   defined: [],
   definedFirst: [],
@@ -66,6 +69,7 @@ function findUse(analysis: StatementAnalysis, sql: string): CustomSettingUse {
   const prologue = multiStatement && defined.length > 0 ? prologueOf(sql, analysis) : "";
   const use = {
     readsAny: [...(code?.readSettings ?? [])].some((name) => name?.includes(".")),
+    read: [...(code?.readSettings ?? [])].filter(isPlainCustomName),
     unguarded: [...(code?.unguardedSettings ?? [])],
     defined: defined.filter(mayBeCustom),
     definedFirst: defined.filter((name) => name !== undefined && prologue.includes(name)),

@@ -46,6 +46,8 @@ export type StatementAnalysis = ReplicationAnalysis & {
   readonly resetsAll: boolean;
   /** Setting changes of all statements, excluding DO blocks and function bodies. */
   readonly settingChanges: readonly SettingChange[];
+  /** The parameters of a Bind that could change the session if a function executed them. */
+  readonly passedSql?: readonly string[];
   /** The statements that make those changes for the session, unless the text also does other work. */
   readonly settingStatements: readonly SettingStatement[];
   readonly counter: StatementCounter;

@@ -179,9 +179,18 @@ export interface PooledConnections {
   onResponse?(): void;
   /** Whether each request must end outside of a transaction block (`pool_mode = statement`). */
   readonly rejectsBlocks: boolean;
+  /** Defined if the statement could otherwise read another client's sequence values. */
+  sequenceGuardOf?(
+    link: NodeLink,
+    analysis: StatementAnalysis,
+    sql: string,
+  ): SequenceGuard | undefined;
   /** Terminates the session because a request left a transaction block open. */
   rejectBlock(): void;
 }
+
+/** An internal statement that must precede the client's. */
+export type SequenceGuard = { readonly sql: string; readonly onSuccess?: () => void };
 
 /** The state that follows a client from one pooled connection to the next. */
 export interface PooledState {

@@ -1,5 +1,9 @@
-/** Resolves the arguments of `set_config($1, $2, …)` from a Bind. An unknown name would pin the client. */
+/**
+ * Resolves the arguments of `set_config($1, $2, …)` from a Bind, since an unknown name would pin the
+ * client. Also finds the SQL that is passed to a function.
+ */
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
+import { mayChangeSession } from "../../../core/sql/analysis/code/passed_sql.ts";
 import { settingName } from "../../../core/sql/analysis/tree_scan.ts";
 import { latin1Text } from "../protocol/messages.ts";
 import { int32 } from "../protocol/server_frames.ts";
@@ -9,6 +13,9 @@ import { int16 } from "./parameters.ts";
 /** A parameter of type `name` is truncated to this length. */
 const NAME_LENGTH_MAX = 63;
 const TEXT_LENGTH_MAX = 8192;
+/** Bounds the time that a Bind takes. */
+const SCANNED_SIZE_MAX = 64 * 1024;
+const SQL_LENGTH_MIN = "LOAD 'a'".length;
 /** These characters are the same in every client encoding, in text and binary format. */
 const plainName = /^[\w.]+$/;
 
@@ -18,18 +25,40 @@ export const hasBoundSettingName = ({ statement, settingChanges }: StatementAnal
   settingChanges.some(({ nameParameter, isLocal }) => nameParameter !== undefined && !isLocal);
 
 /** Also for local settings, which decide whether prepared statements stay usable, and how they are planned. */
-export const hasSettingParameter = ({ statement, settingChanges }: StatementAnalysis): boolean =>
+const hasSettingParameter = ({ statement, settingChanges }: StatementAnalysis): boolean =>
   settingChanges.length > 0 &&
   statement.kind === "select" &&
   settingChanges.some(
     ({ nameParameter, valueParameter }) => (nameParameter ?? valueParameter) !== undefined,
   );
 
-/** `values` is the Bind from its format codes on, and may be incomplete. */
-export function withBoundSettings(
+/** `values` is the Bind from its format codes on, and may be incomplete. Undefined if they add nothing. */
+export function boundAnalysisOf(
   analysis: StatementAnalysis,
   values: Uint8Array,
-): StatementAnalysis {
+): StatementAnalysis | undefined {
+  const bound = hasSettingParameter(analysis) ? withBoundSettings(analysis, values) : undefined;
+  const passedSql = mayPassSql(analysis) ? passedSqlOf(values) : undefined;
+  return passedSql === undefined ? bound : { ...(bound ?? analysis), passedSql };
+}
+
+const mayPassSql = ({ userFunctions, lastParameter }: StatementAnalysis): boolean =>
+  userFunctions.length > 0 && lastParameter !== 0;
+
+function passedSqlOf(values: Uint8Array): readonly string[] | undefined {
+  const countAt = 2 + 2 * int16(values, 0);
+  const limit = Math.min(values.length, SCANNED_SIZE_MAX);
+  let found: string[] | undefined;
+  for (let at = countAt + 2, left = int16(values, countAt); left > 0 && at + 4 < limit; left--) {
+    const start = at + 4;
+    at = start + Math.max(0, int32(values, at));
+    const text = at - start < SQL_LENGTH_MIN ? "" : latin1Text(values, start, Math.min(at, limit));
+    if (mayChangeSession(text)) found = [...(found ?? []), text];
+  }
+  return found;
+}
+
+function withBoundSettings(analysis: StatementAnalysis, values: Uint8Array): StatementAnalysis {
   const settingChanges = analysis.settingChanges.map((change) => {
     const { nameParameter, valueParameter } = change;
     const name = nameParameter === undefined ? change.name : boundName(values, nameParameter);
@@ -45,8 +74,8 @@ export const analysisOfRequest = (
   bytes: Uint8Array,
   messages: StatementRequest | undefined,
 ): StatementAnalysis =>
-  messages !== undefined && hasSettingParameter(analysis)
-    ? withBoundSettings(analysis, bytes.subarray(messages.valuesAt))
+  messages !== undefined && (hasSettingParameter(analysis) || mayPassSql(analysis))
+    ? (boundAnalysisOf(analysis, bytes.subarray(messages.valuesAt)) ?? analysis)
     : analysis;
 
 function boundName(values: Uint8Array, parameter: number): string | undefined {

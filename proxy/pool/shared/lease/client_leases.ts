@@ -283,6 +283,11 @@ export class ClientLeases
     return isIdle ? link : undefined;
   }
 
+  sequenceGuardOf(link: NodeLink, analysis: StatementAnalysis, sql: string) {
+    const lease = this.#leases[link.id];
+    return lease?.connection && lease.setup.sequenceGuardOf(lease.connection, link, analysis, sql);
+  }
+
   discardSequenceValues(): void {
     for (const lease of this.#leases) lease?.affinity.clear();
   }

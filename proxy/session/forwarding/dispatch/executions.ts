@@ -9,8 +9,10 @@ import type { StatementPoolingContext } from "../transactions/statement_pooling.
 import { StatementPooling } from "../transactions/statement_pooling.ts";
 import type { TransactionBlock } from "../transactions/transaction_block.ts";
 import type { SessionNodes } from "./nodes.ts";
+import { type SequenceGuardContext, sendSequenceGuard } from "./sequence_guards.ts";
 
 type ExecutionsContext = Pick<SessionCore, "ports" | "router" | "cache"> &
+  SequenceGuardContext &
   StatementPoolingContext & {
     readonly nodes: SessionNodes;
     readonly block: TransactionBlock;
@@ -47,6 +49,7 @@ export class Executions {
     // PostgreSQL refuses a Parse of several statements, so a COMMIT among them ends nothing.
     if (label === "" || !analysis.containsTransactionEnd) router.onSent(analysis);
     cache?.onSent(analysis, link);
+    sendSequenceGuard(this.#session, link, bound ?? analysis, sql);
     ports.recorder.sent(link, label, sql, bound ?? analysis, reason);
   }
 
