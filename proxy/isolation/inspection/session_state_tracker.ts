@@ -9,7 +9,7 @@ import type { Log } from "../../../core/base/ports.ts";
 import type { NodeId } from "../../../core/base/state.ts";
 import type { IsolationCause } from "../../../core/reports/isolation/isolation.ts";
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
-import { passedSqlOf } from "../../../core/sql/analysis/code/passed_sql.ts";
+import { passedSqlOf } from "../../../core/sql/analysis/passed_sql.ts";
 import { unscanned } from "../../catalog/code_effects.ts";
 import { isPermissionDenied } from "../../server/internal_query.ts";
 import { customNamesOf, type SessionSettings } from "../../server/session_settings.ts";

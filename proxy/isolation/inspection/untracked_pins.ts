@@ -7,12 +7,12 @@ import { BackendRefused } from "../../../core/auth/client.ts";
 import type { NodeId } from "../../../core/base/state.ts";
 import { describeCodePin } from "../../../core/reports/advice/pins.ts";
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
-import { untrackedStateIn } from "../../../core/sql/analysis/code/passed_sql.ts";
 import {
   keyOfState,
   type StateCheck,
   type UntrackedState,
 } from "../../../core/sql/analysis/code/untracked_state.ts";
+import { untrackedStateIn } from "../../../core/sql/analysis/passed_sql.ts";
 import { forDisplay } from "../../../core/wire/encodings.ts";
 import type { StateSource } from "../../catalog/code_effects.ts";
 import { EQUALS } from "../../catalog/lookups/catalog_sql.ts";

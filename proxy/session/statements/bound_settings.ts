@@ -3,7 +3,7 @@
  * client. Also finds the SQL that is passed to a function.
  */
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
-import { mayChangeSession } from "../../../core/sql/analysis/code/passed_sql.ts";
+import { mayChangeSession } from "../../../core/sql/analysis/passed_sql.ts";
 import { settingName } from "../../../core/sql/analysis/tree_scan.ts";
 import { latin1Text } from "../protocol/messages.ts";
 import { int32 } from "../protocol/server_frames.ts";

@@ -1,7 +1,7 @@
 /** Finds the strings of a statement that would change the session if a function executed them. */
-import { CodeTokens } from "../../syntax/code_tokens.ts";
-import { analyzeStatementCode } from "../statement_code.ts";
-import type { UntrackedState } from "./untracked_state.ts";
+import { CodeTokens } from "../syntax/code_tokens.ts";
+import type { UntrackedState } from "./code/untracked_state.ts";
+import { analyzeStatementCode } from "./statement_code.ts";
 
 /** In characters: about 40 ms of CPU. */
 const TOKENIZED_LENGTH_MAX = 128 * 1024;
