@@ -310,7 +310,7 @@ export class ConnectionSetup {
       callCheck.onCopy();
       return;
     }
-    if (callCheck.isActive || mode === "session") return;
+    if (callCheck.isCounting || mode === "session") return;
     const mayCall = codeUse.hasCalls || analysis.executed.length > 0;
     if (!mayCall && !pool.implicitCode.callsVolatile(this.#node, analysis)) return;
     const link = host.session.linkTo(this.#node);

@@ -8,7 +8,12 @@ import { HEADER_SIZE } from "../../../core/wire/frame.ts";
 import { encodeFrontend } from "../../../core/wire/frontend.ts";
 import { encodeText } from "../../../core/wire/text.ts";
 import { type FunctionChecksum, functionChecksumSql } from "../../catalog/function_checksums.ts";
-import { closeOf, parseOf, runMessagesOf, syncMessage } from "../../session/protocol/internal_messages.ts";
+import {
+  closeOf,
+  parseOf,
+  runMessagesOf,
+  syncMessage,
+} from "../../session/protocol/internal_messages.ts";
 import { latin1Text, readyWith } from "../../session/protocol/messages.ts";
 import { concatenated } from "../../session/protocol/partial_frame.ts";
 import { IDLE, IN_TRANSACTION } from "../../session/protocol/pending_response.ts";
@@ -89,12 +94,17 @@ export class CallCheck {
     return this.isPrepared ? 2 : 0;
   }
 
+  /** If false, no check can be added until `start`. */
+  get isCounting(): boolean {
+    return this.isActive && this.#canCount;
+  }
+
   /** Must be called between messages, while no ReadyForQuery is outstanding. */
   start(isInSegment: boolean): void {
+    if (!this.isActive) [this.#passing, this.#partial] = [0, noBytes];
     this.isActive = this.#canCount = true;
     this.#isInSegment = isInSegment;
-    this.#sentCount = this.#completedCount = this.#sending = this.#passing = 0;
-    this.#partial = noBytes;
+    this.#sentCount = this.#completedCount = this.#sending = 0;
   }
 
   /** Returns the result of the checks since `start`. */

@@ -239,6 +239,11 @@ describe("state that a function creates right after a direct migration", () => {
     extended: (client) => client.extended(call),
     block: (client) => run(client, "BEGIN", call, "SELECT 1", "COMMIT"),
     "failed block": (client) => run(client, "BEGIN", call, "SELECT 1 / 0", "ROLLBACK"),
+    "Query after an Execute": async (client) => {
+      await pipeline(client, ...batch("BEGIN"), query(call));
+      await client.rows("COMMIT");
+    },
+    "block with COPY": (client) => run(client, "BEGIN", call, "COPY items TO STDOUT", "COMMIT"),
     script: (client) => client.query(`BEGIN; ${call}; COMMIT`),
     pipeline: (client) =>
       pipeline(client, ...["BEGIN", call, "COMMIT"].flatMap((sql) => [...batch(sql), sync])),
@@ -288,6 +293,16 @@ describe("state that a function creates right after a direct migration", () => {
     await server.rows(migration);
     await own.rows(call);
     expect([await run(other, count), await run(own, count)]).toEqual(["0", "1"]);
+  });
+
+  test("the server does not plan the check each time", async () => {
+    await using clients = await clientsOf(schema);
+    const { own, untilUninspected } = clients;
+    await untilUninspected(() => own.rows(call));
+    for (let n = 0; n < 20; n++) await own.rows(call);
+    const plans = `SELECT max(generic_plans) > 0 FROM pg_prepared_statements
+      WHERE name = 'pgpool_call_check' AND work(1) = 1`;
+    await eventually(async () => (await run(own, plans)) === "t");
   });
 
   test("the check changes no response", async () => {
