@@ -18,7 +18,8 @@ const CACHED_MAX = 1000;
 export const functionChecksumSql = `SELECT pg_catalog.sum(
     oid::pg_catalog.int8 OPERATOR(pg_catalog.+) xmin::pg_catalog.text::pg_catalog.int8)
   FROM pg_catalog.pg_proc WHERE oid OPERATOR(pg_catalog.>=) '${FIRST_USER_OID}'
-    AND proname OPERATOR(pg_catalog.=) ANY ((SELECT $1::pg_catalog.name[])::pg_catalog.name[])`;
+    AND proname OPERATOR(pg_catalog.=) ANY ((SELECT $1::pg_catalog.name[])::pg_catalog.name[])
+    AND NOT pg_catalog.pg_is_other_temp_schema(pronamespace)`;
 
 export type FunctionChecksum = {
   /** The parameter of `functionChecksumSql`. */

@@ -98,10 +98,9 @@ export class CodeUse {
   }
 
   #onControl(control: TransactionControl): void {
-    if (control.kind === "begin") this.#isInBlock = true;
-    else if (control.kind === "commit" || control.kind === "rollback")
-      this.#isInBlock = control.chain;
-    else if (control.kind === "two_phase") this.#isInBlock = false;
+    if (control.kind === "commit" || control.kind === "rollback") this.#isInBlock = control.chain;
+    // ROLLBACK TO continues a block whose COMMIT was skipped after an error.
+    else this.#isInBlock = control.kind !== "two_phase";
   }
 
   /** Called when the connection is idle or released. */
