@@ -48,6 +48,8 @@ export type StatementAnalysis = ReplicationAnalysis & {
   readonly settingChanges: readonly SettingChange[];
   /** The parameters of a Bind that could change the session if a function executed them. */
   readonly passedSql?: readonly string[];
+  /** The only parameter of a statement that calls currval(), once it is bound. */
+  readonly boundSequence?: string | undefined;
   /** The statements that make those changes for the session, unless the text also does other work. */
   readonly settingStatements: readonly SettingStatement[];
   readonly counter: StatementCounter;

@@ -7,24 +7,31 @@ import { EQUALS } from "../../catalog/lookups/catalog_sql.ts";
 export const DISCARD_SEQUENCES = "DISCARD SEQUENCES";
 
 const mention = /\b(?:currval|lastval)\b/gi;
+/** Excludes a column alias. */
+const anyCall = /\b(?:currval|lastval)"?\s*[(/-]/gi;
 /** The same in any encoding and inside dollar quotes. */
 const string = String.raw`'[ -#%&(-\[\]-~]*'`;
 const serialSequence = String.raw`(?:pg_catalog\.)?pg_get_serial_sequence\s*\(\s*${string}\s*,\s*${string}\s*\)`;
 const call = new RegExp(
-  String.raw`\blastval\s*\(\s*\)|\bcurrval\s*\(\s*(${string}|${serialSequence})(?:::regclass)?\s*\)`,
+  String.raw`\blastval\s*\(\s*\)|\bcurrval\s*\(\s*(${string}|${serialSequence}|\$1)(?:::(?:regclass|text|varchar))*\s*\)`,
   "gi",
 );
+
+const wholeString = new RegExp(`^${string}$`);
 
 export const mentionsCurrval = (sql: string): boolean => sql.search(mention) >= 0;
 
 /**
  * Discards the values unless the transaction has advanced each sequence that `sql` asks for.
- * Undefined if the SQL does not name those sequences.
+ * Undefined if neither the SQL nor `boundName`, the value of $1, names those sequences.
  */
-export function conditionalDiscardSql(sql: string): string | undefined {
-  const calls = [...sql.matchAll(call)];
-  if (calls.length === 0 || calls.length !== sql.match(mention)?.length) return undefined;
-  const conditions = new Set(calls.map(([, sequence]) => isLockedSql(sequence)));
+export function conditionalDiscardSql(sql: string, boundName?: string): string | undefined {
+  const names = [...sql.matchAll(call)].map(([, name]) => name);
+  if (names.length === 0 || names.length !== sql.match(anyCall)?.length) return undefined;
+  const bound = `'${boundName}'`;
+  if (names.includes("$1") && (boundName === undefined || !wholeString.test(bound)))
+    return undefined;
+  const conditions = new Set(names.map((name) => isLockedSql(name === "$1" ? bound : name)));
   return `DO $$BEGIN IF NOT (${[...conditions].join(" AND ")}) THEN ${DISCARD_SEQUENCES}; END IF; END$$`;
 }
 

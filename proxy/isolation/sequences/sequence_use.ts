@@ -95,7 +95,7 @@ export class SequenceUse {
       this.#mayHaveCalledNextval &&
       !this.#mayHaveLocked &&
       !implicitCode.readsCurrval(this.#node, analysis);
-    const conditional = isProvable ? conditionalDiscardSql(sql) : undefined;
+    const conditional = isProvable ? conditionalDiscardSql(sql, analysis.boundSequence) : undefined;
     if (this.#mayHaveCalledNextval && (conditional === undefined || !isInBlock))
       this.#usage.requireDiscards();
     if (!isForeign) return undefined;

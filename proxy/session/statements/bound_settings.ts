@@ -1,6 +1,6 @@
 /**
  * Resolves the arguments of `set_config($1, $2, …)` from a Bind, since an unknown name would pin the
- * client. Also finds the SQL that is passed to a function.
+ * client. Also finds the SQL that is passed to a function, and the sequence of `currval($1)`.
  */
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import { mayChangeSession } from "../../../core/sql/analysis/passed_sql.ts";
@@ -37,7 +37,9 @@ export function boundAnalysisOf(
   analysis: StatementAnalysis,
   values: Uint8Array,
 ): StatementAnalysis | undefined {
-  const bound = hasSettingParameter(analysis) ? withBoundSettings(analysis, values) : undefined;
+  let bound = hasSettingParameter(analysis) ? withBoundSettings(analysis, values) : undefined;
+  if (analysis.readsCurrval && analysis.lastParameter === 1)
+    bound = { ...(bound ?? analysis), boundSequence: boundText(values, 1) };
   const passedSql = mayPassSql(analysis) ? passedSqlOf(values) : undefined;
   return passedSql === undefined ? bound : { ...(bound ?? analysis), passedSql };
 }

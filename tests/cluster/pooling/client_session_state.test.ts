@@ -126,6 +126,7 @@ describe("with a cached sequence", () => {
       "SELECT lastval()",
       "SELECT currval('orders_id_seq')",
       "SELECT currval(pg_get_serial_sequence('orders', 'id'))",
+      "SELECT currval('orders_id_seq'::text) AS currval",
     ];
     for (const protocol of ["query", "extended"] as const) {
       for (const call of calls) {
@@ -137,6 +138,18 @@ describe("with a cached sequence", () => {
           await own.rows("ROLLBACK");
         }
       }
+    }
+  });
+
+  test("also with a bound name, as PDO sends it", async () => {
+    await using clients = await sparingClients();
+    const { own, other } = clients;
+    for (const first of [order, note]) {
+      await run(other, order);
+      const id = await run(own, "BEGIN", first);
+      const found = outcome(await own.extended("SELECT CURRVAL($1)", ["orders_id_seq"]));
+      expect(found).toBe(first === order ? id : NOT_DEFINED);
+      await own.rows("ROLLBACK");
     }
   });
 
@@ -295,6 +308,13 @@ describe("state that a function creates right after a direct migration", () => {
     expect([await run(other, count), await run(own, count)]).toEqual(["0", "1"]);
   });
 
+  test("another session's temporary function of the same name causes no inspection", async () => {
+    await using clients = await clientsOf(schema);
+    const { server, own, untilUninspected } = clients;
+    await server.rows(define("pg_temp.work", "NULL"));
+    await untilUninspected(async () => expect(await run(own, call)).toBe("1"));
+  });
+
   test("the server does not plan the check each time", async () => {
     await using clients = await clientsOf(schema);
     const { own, untilUninspected } = clients;
@@ -327,6 +347,10 @@ describe("state that a function creates right after a direct migration", () => {
         query("SET TRANSACTION ISOLATION LEVEL SERIALIZABLE"),
         query("COMMIT"),
       ],
+      [
+        ...["BEGIN ISOLATION LEVEL REPEATABLE READ", call, "SAVEPOINT s", "SELECT 1 / 0; COMMIT"],
+        ...["ROLLBACK TO s", "SELECT 2", "COMMIT"],
+      ].map(query),
       [query("BEGIN"), query(call), ...copy, query("COMMIT")],
       [query(call), query("DEALLOCATE ALL"), query(call)],
       [query("SELECT repeat('x', 300000 * work(1))"), query(call)],
