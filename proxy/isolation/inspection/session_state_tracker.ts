@@ -230,8 +230,8 @@ export class SessionStateTracker {
     const hadUnnamed = state.hasUnnamed;
     const isFirst = !state.needsInspection || (effect === "probe" && !state.needsProbe);
     this.isDirty = state.needsInspection = true;
-    if (effect !== "nothing" || passed.length > 0)
-      state.untracked.record(this.#deps.pool, sql, analysis, passed);
+    // Passed strings never pin. They are usually data, which an application's users control.
+    if (effect !== "nothing") state.untracked.record(this.#deps.pool, sql, analysis);
     if ((executes || analysis.executed.length > 0) && this.#preparedState)
       state.untracked.addAll(this.#preparedState);
     if (analysis.executed.length > 0 && this.#parsedState)
@@ -325,9 +325,8 @@ export class SessionStateTracker {
     pool.implicitCode.catalog.sourceOn(node).requestCheck();
     state.hasUnnamed = state.ranAlone = true;
     for (const { sql, analysis } of calls) {
-      const passed = passedSqlOf(analysis, sql);
-      this.#recordCustomSettings(sql, analysis, passed);
-      state.untracked.record(pool, sql, analysis, passed);
+      this.#recordCustomSettings(sql, analysis, passedSqlOf(analysis, sql));
+      state.untracked.record(pool, sql, analysis);
     }
   }
 

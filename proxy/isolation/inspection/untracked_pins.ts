@@ -12,7 +12,6 @@ import {
   type StateCheck,
   type UntrackedState,
 } from "../../../core/sql/analysis/code/untracked_state.ts";
-import { untrackedStateIn } from "../../../core/sql/analysis/passed_sql.ts";
 import { forDisplay } from "../../../core/wire/encodings.ts";
 import type { StateSource } from "../../catalog/code_effects.ts";
 import { EQUALS } from "../../catalog/lookups/catalog_sql.ts";
@@ -57,14 +56,8 @@ export class UntrackedPins {
     return this.#isUnreadable && pool.implicitCode.catalog.sourceOn(node).requestRetry();
   }
 
-  /** `passed` is SQL that the statement's functions may execute. */
-  record(
-    pool: PoolContext,
-    sql: string,
-    analysis: StatementAnalysis,
-    passed: readonly string[] = [],
-  ): void {
-    for (const state of [...untrackedStateOf(analysis, sql), ...passed.flatMap(untrackedStateIn)])
+  record(pool: PoolContext, sql: string, analysis: StatementAnalysis): void {
+    for (const state of untrackedStateOf(analysis, sql))
       if (!isListed(state, pool)) this.#add({ state });
     this.#reached.add(sql, analysis);
   }

@@ -15,7 +15,7 @@ const NAME_LENGTH_MAX = 63;
 const TEXT_LENGTH_MAX = 8192;
 /** Bounds the time that a Bind takes. */
 const SCANNED_SIZE_MAX = 64 * 1024;
-const SQL_LENGTH_MIN = "LOAD 'a'".length;
+const SQL_LENGTH_MIN = "lastval()".length;
 /** These characters are the same in every client encoding, in text and binary format. */
 const plainName = /^[\w.]+$/;
 

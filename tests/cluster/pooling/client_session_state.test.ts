@@ -224,17 +224,15 @@ describe("state that dynamic SQL creates", () => {
     expect(await pins()).toEqual([]);
   });
 
-  test("state that cannot follow pins the client, but harmless text does not", async () => {
-    await using clients = await clientsOf(schema);
-    const { own, other, pins } = clients;
-    await own.extended("SELECT run($1)", ["UPDATE notes SET author = 'Set all. Load more'"]);
+  test("text that only resembles SQL pins no client", async () => {
+    await using clients = await clientsOf(`${schema};
+      CREATE FUNCTION search(filter text, term text) RETURNS void LANGUAGE plpgsql
+        AS $$BEGIN EXECUTE 'SELECT FROM notes WHERE author = $1 AND ' || filter USING term; END$$`);
+    const { own, pins } = clients;
+    for (const term of ["Load 'main.js' failed", "Set $5.00 to savings", "call setseed(0.5)"])
+      expect((await own.extended("SELECT search('true', $1)", [term])).errors).toEqual([]);
     await own.rows("SELECT FROM notes");
     expect(await pins()).toEqual([]);
-    await own.extended("SELECT run($1)", ["SELECT setseed(0.5)"]);
-    await own.rows("SELECT FROM notes");
-    expect(await pins()).toEqual(["setseed()"]);
-    await other.rows("SELECT run(format('SET app.%I = 1', 'k'))");
-    expect(await run(other, read("app.k"))).toBe("1");
   });
 });
 
