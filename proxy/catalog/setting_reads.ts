@@ -8,13 +8,25 @@ import { effectOfStatement } from "./statement_reach.ts";
 
 const none: readonly never[] = [];
 
-/** A statement that reaches any reader counts as reading all their settings, which needs one traversal. */
+/** Each costs a traversal of the code. Beyond this, a statement that reaches any reader counts as reading all. */
+const SEPARATE_SETTINGS_MAX = 50;
+
 export const storedSettingReadsOf = derived(({ graph }) => {
   const readers = graph.units.filter(({ properties }) => properties.readSettings.some(mayBeCustom));
-  const names = new Set(readers.flatMap(({ properties }) => properties.readSettings));
-  const customNames = [...names].filter(mayBeCustom);
-  const nodes = readers.map(({ node }) => node);
-  const callers = nodes.length > 0 ? callersOfNodes(graph, nodes) : undefined;
+  const allNames = new Set(readers.flatMap(({ properties }) => properties.readSettings));
+  const customNames = [...allNames].filter(mayBeCustom);
+  const groups =
+    customNames.length > SEPARATE_SETTINGS_MAX ? [customNames] : customNames.map((name) => [name]);
+  const reads = groups.map((names) => {
+    const nodes = readers
+      .filter(({ properties }) => properties.readSettings.some((name) => names.includes(name)))
+      .map(({ node }) => node);
+    return { names, callers: callersOfNodes(graph, nodes) };
+  });
   return (analysis: StatementAnalysis): readonly SettingName[] =>
-    callers && effectOfStatement(callers, analysis) ? customNames : none;
+    reads.length === 0
+      ? none
+      : reads
+          .filter(({ callers }) => effectOfStatement(callers, analysis))
+          .flatMap(({ names }) => names);
 });

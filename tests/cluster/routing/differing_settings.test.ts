@@ -133,6 +133,9 @@ test.each([
   await untilReadsOn(standby, client, "current_setting('app.plan')");
   await pgpool.logged(/app.tenant is "2" on node 1, but "1" on the primary/);
   await expectPrimaryValues();
+  await primary.sql(`CREATE OR REPLACE VIEW plans AS SELECT current_setting('app.plan') AS plan`);
+  await standby.catchUpWith(primary);
+  await untilReadsOn(standby, client, "(SELECT plan FROM plans)");
   expect(await client.rows("SHOW app.region")).toEqual([{ "app.region": "eu" }]);
   expect(await doctor(pgpool)).toContain('app.region is "us" on backend 1');
 });
