@@ -186,7 +186,9 @@ function mayCallNextvalItself(analysis: StatementAnalysis, sql: string): boolean
 const mayOnlyLock = (analysis: StatementAnalysis, sql: string): boolean =>
   ((analysis.calledFunctions.length > 0 || analysis.multiStatement) &&
     /\b(?:setval|pg_sequence_last_value)\b/i.test(sql)) ||
-  analysis.readTables.some(({ name }) => name === "pg_sequences");
+  analysis.readTables.some(isSequencesView);
+
+const isSequencesView = ({ name }: { readonly name: string }): boolean => name === "pg_sequences";
 
 /** The analysis omits calls that follow a write of the same query, and those in strings. */
 function mayHideCall(analysis: StatementAnalysis, sql: string): boolean {

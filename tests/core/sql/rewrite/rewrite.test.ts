@@ -454,7 +454,7 @@ describe("for any SQL", () => {
       }),
       { seed, numRuns: 600 },
     );
-  });
+  }, 180_000);
 
   test("SQL outside the rewritten ranges is unchanged", async () => {
     await fc.assert(

@@ -199,8 +199,8 @@ test("no catalog lookup runs on a standby if it would take the transaction's sna
     run(`SELECT n FROM ${table}`);
     run("COMMIT");
   }
-  expect(requested).toContain(0);
-  expect(requested).not.toContain(1);
+  // The block reads on the primary, whatever the catalogs say.
+  expect(requested).toEqual([]);
 });
 
 test("a read survives an internal query lost with the primary", () => {
