@@ -29,6 +29,7 @@ export type Fit = "good" | "defines" | "unfit";
 
 /** Bounds the memory of one long transaction. */
 const UNSCANNED_MAX = 100;
+const READS_MAX = 16;
 /** A client with more transaction blocks can afford to use up one connection per setting. */
 const NEW_CLIENT_BLOCKS = 20;
 
@@ -69,6 +70,8 @@ export class ConnectionFit {
   #isFixed = false;
   /** Statements that may have run code which the model lacks. */
   #unscanned: StatementAnalysis[] | undefined;
+  /** The client's reads since its last new setting. */
+  #reads: Set<StatementAnalysis> | undefined;
   #blockCount = 0;
   /** Defined once it has selected a real process ID. A connection must not keep the client alive. */
   #identity: object | undefined;
@@ -183,7 +186,15 @@ export class ConnectionFit {
     const whole = this.wholeTransaction;
     if (this.#next !== undefined && this.#nextUse.unguarded.length > 0) return false;
     if (whole !== undefined) return implicitCode.isKnownStateless(node, whole);
-    return this.#staysMovable && this.defersChoice(node) && !this.#mayRunUnscanned(node);
+    if (!this.#staysMovable || !this.defersChoice(node) || this.#mayRunUnscanned(node))
+      return false;
+    return this.#defined.names.length > 0 || this.#mayPrecedeMove;
+  }
+
+  /** A move restarts now(), so other reads get a connection on which their block can stay. */
+  get #mayPrecedeMove(): boolean {
+    const next = this.#next;
+    return !next?.readTables.length || this.#client.pool.customSettings.lookups.has(next);
   }
 
   #mayRunUnscanned(node: NodeId): boolean {
@@ -195,7 +206,7 @@ export class ConnectionFit {
   /** A statement that sets the path is followed by calls, so it saves them a move. */
   #needsTypes(node: NodeId, types: AmbiguousTypes): boolean {
     const next = this.#next;
-    if (!this.#staysMovable || this.#mayRunUnscanned(node)) return true;
+    if (!this.#staysMovable || !this.#mayPrecedeMove || this.#mayRunUnscanned(node)) return true;
     if (next === undefined) return false;
     const change = pathChangeOf(next);
     if (change !== undefined) return pathAfter(change, this.#nextSql) !== undefined;
@@ -295,6 +306,9 @@ export class ConnectionFit {
     this.#isFixed ||= !isOnlyBegin && !this.#staysMovable;
     if (this.hasRun || this.#next === analysis) this.#next = undefined;
     connection.compiledFunctions.onStatement(pool, node, analysis, sql, setBy);
+    if (analysis.readTables.length > 0 && this.#blockCount < NEW_CLIENT_BLOCKS)
+      this.#recordRead(analysis);
+    if (analysis.settingChanges.length > 0 && pathChangeOf(analysis)) this.#recordLookups();
     for (const name of customSettingUseOf(analysis, sql).defined) this.#define(connection, name);
     if (!usesCatalog(analysis)) return;
     if (
@@ -309,6 +323,17 @@ export class ConnectionFit {
     if (pool.implicitCode.catalog.sourceOn(node).changes === "none") return;
     this.#unscanned ??= [];
     if (this.#unscanned.length < UNSCANNED_MAX) this.#unscanned.push(analysis);
+  }
+
+  #recordRead(analysis: StatementAnalysis): void {
+    if (this.#blockCount === 0 || analysis.writes.length > 0) return;
+    this.#reads ??= new Set();
+    if (this.#reads.size < READS_MAX) this.#reads.add(analysis);
+  }
+
+  #recordLookups(): void {
+    for (const read of this.#reads ?? []) this.#client.pool.customSettings.lookups.add(read);
+    this.#reads = undefined;
   }
 
   #recordCode(connection: ConnectionState, analysis: StatementAnalysis): void {
@@ -327,6 +352,7 @@ export class ConnectionFit {
   #define({ backend, definedSettings }: ConnectionState, name: SettingName): void {
     const { customSettings, engine } = this.#client.pool;
     const isNew = !this.#defined.has(name) && !customSettings.predefined.includes(name);
+    if (isNew) this.#recordLookups();
     const isUsedUp = isNew && !definedSettings.has(name) && this.#isUnguarded(backend.node, name);
     if (isUsedUp && customSettings.onConnectionUsedUp(engine.steadyClock())) this.#logChurn(name);
     this.#defined.add(name);

@@ -34,12 +34,22 @@ export function isReplayable(analysis: StatementAnalysis, transaction: ClientTra
 export const isSetTransaction = ({ statement }: StatementAnalysis): boolean =>
   statement.kind === "set" && statement.name === "transaction";
 
-/** SET LOCAL, or a SELECT of only set_config(…, true) with constants or parameters. */
-export function onlySetsLocally(analysis: StatementAnalysis): boolean {
+/** Settings that only the primary can repeat, since they outlive their block or take its snapshot. */
+export const isReplayableOnPrimary = (analysis: StatementAnalysis): boolean =>
+  onlySets(analysis) &&
+  analysis.settingChanges.every(
+    ({ name = "", to }) =>
+      to === "value" && !unreplayableSettings.has(name) && name !== "session_authorization",
+  );
+
+export const onlySetsLocally = (analysis: StatementAnalysis): boolean =>
+  onlySets(analysis) && analysis.settingChanges.every(({ isLocal }) => isLocal);
+
+/** SET, or a SELECT of only set_config() with constants or parameters. */
+function onlySets(analysis: StatementAnalysis): boolean {
   const { statement, settingChanges, calledFunctions } = analysis;
   if (settingChanges.length === 0 || analysis.multiStatement) return false;
-  if (settingChanges.some(({ isLocal, name = "" }) => !isLocal || isTransactionMode(name)))
-    return false;
+  if (settingChanges.some(({ name = "" }) => isTransactionMode(name))) return false;
   if (statement.kind === "set") return analysis.destination === "both";
   // A value from a table, the clock or another function could differ between nodes.
   return (

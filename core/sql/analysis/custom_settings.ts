@@ -1,4 +1,5 @@
 /** The custom settings that a client's own SQL reads and defines. */
+import { statementRanges } from "../syntax/query_string.ts";
 import { nextToken } from "../syntax/tokens.ts";
 import { isPlainCustomName, mayBeCustom, type Setting } from "./code/findings.ts";
 import type { StatementAnalysis } from "./statement_analysis.ts";
@@ -57,6 +58,17 @@ function prologueOf(sql: string, { userFunctions }: StatementAnalysis): string {
   return sql.slice(0, end).toLowerCase();
 }
 
+/** These store an expression without evaluating it. A new column gets its default at once. */
+const storesExpression =
+  /^\s*(?:(?:create|alter)\s+policy|create\s+(?:or\s+replace\s+)?view|alter\s+table\b(?!.*\b(?:add|using)\b).*\bset\s+default)\b/is;
+
+function evaluatedPartOf(sql: string): string {
+  return statementRanges(sql, true)
+    .map(({ from, to }) => sql.slice(from, to))
+    .filter((statement) => !storesExpression.test(statement))
+    .join(";");
+}
+
 function findUse(analysis: StatementAnalysis, sql: string): CustomSettingUse {
   const { settingChanges, nodeSettingScope, isAnalysed, statement, multiStatement } = analysis;
   const defined = settingChanges.map(({ name }) => name);
@@ -66,11 +78,13 @@ function findUse(analysis: StatementAnalysis, sql: string): CustomSettingUse {
   const code = isScanned ? analyzeStatementCode(sql) : undefined;
   // The parser does not see the statements of a DO block.
   if (!isQuery && code?.commands.has("do")) defined.push(...code.changedSettings);
+  const mayStore = !isQuery && (code?.unguardedSettings.size ?? 0) > 0;
+  const evaluated = mayStore ? analyzeStatementCode(evaluatedPartOf(sql)) : code;
   const prologue = multiStatement && defined.length > 0 ? prologueOf(sql, analysis) : "";
   const use = {
     readsAny: [...(code?.readSettings ?? [])].some((name) => name?.includes(".")),
     read: [...(code?.readSettings ?? [])].filter(isPlainCustomName),
-    unguarded: [...(code?.unguardedSettings ?? [])],
+    unguarded: [...(evaluated?.unguardedSettings ?? [])],
     defined: defined.filter(mayBeCustom),
     definedFirst: defined.filter((name) => name !== undefined && prologue.includes(name)),
   };

@@ -1,5 +1,6 @@
 /** How the clients of one pool use custom settings. */
 import { isCustomName } from "../../../core/base/setting_names.ts";
+import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import type { SettingName } from "../../catalog/code_properties.ts";
 import type { Backend } from "../../server/backend.ts";
 import { queryRows } from "../../server/backend_query.ts";
@@ -17,6 +18,8 @@ export class CustomSettingUsage {
   readonly unguarded = new DefinedSettings();
   /** Those that any client has defined, also through stored code. */
   readonly defined = new DefinedSettings();
+  /** Reads after which a client has made one or changed its search_path, such as the lookup of a user. */
+  readonly lookups = new WeakSet<StatementAnalysis>();
   /** Those that a new connection has anyway, as after ALTER DATABASE … SET. */
   predefined: readonly SettingName[] = [];
   #usedUpCount = 0;

@@ -195,6 +195,73 @@ describe("a custom setting that the client never made is undefined", () => {
     expect(ports.size).toBeLessThan(10);
   });
 
+  test.each([
+    [["BEGIN", "SET app.tenant = 1", "SET app.author = 'ann'"]],
+    [["BEGIN", "SET search_path = public", "SET LOCAL app.author = 'ann'"]],
+    [["BEGIN", "SELECT set_config('app.tenant', '1', false)", signIn]],
+    [
+      [
+        "BEGIN ISOLATION LEVEL REPEATABLE READ",
+        "SELECT set_config('app.tenant', '1', true)",
+        signIn,
+      ],
+    ],
+  ])("new clients that begin with %j need no new connections", async (start) => {
+    const { run, scanned } = await databaseWith(schema);
+    await scanned();
+    const ports = new Set();
+    for (let n = 0; n < 16; n++)
+      ports.add(await run(...start, `${write} || inet_client_port()`, "COMMIT"));
+    expect(ports.size).toBeLessThan(8);
+  });
+
+  test.each([
+    ["COMMIT", "5MB"],
+    ["ROLLBACK", "4MB"],
+  ])("a session-level setting before a move follows %s", async (end, expected) => {
+    const { run, session, scanned } = await databaseWith(schema);
+    await scanned();
+    await run("BEGIN", signIn, "COMMIT");
+    await session(async (client) => {
+      expect(await outcomeOf(client, ["BEGIN", "SET work_mem = '5MB'", write])).toBeNull();
+      expect(await outcomeOf(client, ["SHOW work_mem"])).toBe("5MB");
+      await client.rows(end);
+      expect(await run("SHOW work_mem")).toBe("4MB");
+      expect(await outcomeOf(client, ["SHOW work_mem"])).toBe(expected);
+    });
+  });
+
+  test("a job without settings keeps its start time and its process", async () => {
+    const { run, session, scanned } = await databaseWith(schema);
+    await scanned();
+    const signInElsewhere = () => run("BEGIN", lookup, signIn, "COMMIT");
+    await signInElsewhere();
+    await session(async (job) => {
+      const readAt = await outcomeOf(job, [
+        "BEGIN",
+        "SELECT count(*) || statement_timestamp()::text FROM audit",
+      ]);
+      const isEarlier = `SELECT now() <= '${readAt?.slice(1)}'`;
+      expect(await outcomeOf(job, [write, isEarlier])).toBe("t");
+      await job.rows("ROLLBACK");
+      await signInElsewhere();
+      const pid = await outcomeOf(job, ["BEGIN", lookup, "SELECT pg_backend_pid()"]);
+      expect(await outcomeOf(job, [write, "SELECT pg_backend_pid()", "COMMIT"])).toBe(pid);
+    });
+  });
+
+  test("a migration can store the first read of a setting", async () => {
+    const { run, scanned } = await databaseWith("CREATE TABLE audit (author text)");
+    await scanned();
+    await run("BEGIN", signIn, "COMMIT");
+    const read = "current_setting('app.author', true)";
+    const migration = [
+      `CREATE POLICY own ON audit USING (author = ${read})`,
+      `ALTER TABLE audit ALTER author SET DEFAULT ${read}`,
+    ];
+    expect(await run("BEGIN", write, ...migration, "SELECT 1", "COMMIT")).toBe("1");
+  });
+
   test("a block that changes its connection keeps its settings and savepoints", async () => {
     const { run, session, scanned } = await databaseWith(schema);
     await scanned();

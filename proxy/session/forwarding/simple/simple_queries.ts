@@ -38,6 +38,7 @@ import { applyCachedSet, isDeferrableSet } from "../settings/pooled_sets.ts";
 import type { ResetCacheContext } from "../settings/reset_cache.ts";
 import { isReset, ResetCache } from "../settings/reset_cache.ts";
 import { replayOfQuery } from "../transactions/block_log.ts";
+import { isLogged } from "../transactions/block_use.ts";
 import type { TransactionBlock } from "../transactions/transaction_block.ts";
 import type { CopyIn } from "./copy_in.ts";
 
@@ -295,7 +296,7 @@ export class SimpleQueries {
     if (analysis.signalledPid !== undefined) session.retryBuffer.invalidate();
     const pending = responses.expect("Query", link, analysis);
     pending.joinsWork = joinsWork;
-    if (target.use === "log" && bytes !== undefined)
+    if (isLogged(target.use) && bytes !== undefined)
       block.replayLog?.expect(
         { ...statement, messages: replayOfQuery(bytes.subarray(at, end)) },
         pending,

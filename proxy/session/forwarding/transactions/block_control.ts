@@ -102,7 +102,12 @@ export class BlockControl {
       return followsParse ? undefined : this.#session.waitDrained();
     }
     const statement = isComplete ? peekStatement(router, bytes, at) : undefined;
-    if (statement !== undefined && endsOffline(statement, transaction.reportedStatus === "E"))
+    const mustCommit = block.error === undefined && block.log?.needsPrimary === true;
+    if (
+      statement !== undefined &&
+      !mustCommit &&
+      endsOffline(statement, transaction.reportedStatus === "E")
+    )
       return this.#respond(statement, bytes, at, end, () => this.#end(statement.analysis));
     const { error } = block;
     if (

@@ -35,6 +35,8 @@ export class BlockLog {
   /** Its SQL is ASCII, so it has the same bytes in every client encoding. */
   readonly begin: StatementText;
   readonly entries: LogEntry[] = [];
+  /** Whether it may have a setting that only a commit on the primary completes. */
+  needsPrimary = false;
   /** Includes statements that are pending or have failed. */
   #count = 0;
   #size = 0;

@@ -40,6 +40,10 @@ export function sendReplay(
     ports.recorder.sent(link, "Execute", sql, analysis, reason);
     expectReplayed(session, link, isFollowed);
   }
+  if (log.needsPrimary) {
+    link.uninspected = "uncommitted";
+    router.onSettingsUnknown();
+  }
   names.statements.parsed("")?.evictFrom(link);
   const messages = concatenated([begin, ...log.entries.map((entry) => entry.messages)]);
   if (isFollowed) out.sendReplay(link, messages, 1 + log.entries.length);

@@ -3,7 +3,7 @@
 import type { RouteReason } from "../../../../core/reports/view/route_reasons.ts";
 import { isPlainEnd } from "../../../../core/sql/analysis/transaction_end.ts";
 import type { ClientTransaction } from "../../../routing/client_transaction.ts";
-import { isReplayable } from "../../../routing/local_settings.ts";
+import { isReplayable, isReplayableOnPrimary } from "../../../routing/local_settings.ts";
 import { hasOneSnapshot } from "../../../routing/snapshot_routing.ts";
 import type { NodeLink } from "../../protocol/pending_response.ts";
 import type { StatementText } from "../../statements/peek_statement.ts";
@@ -17,10 +17,15 @@ export type BlockUse =
   | "none"
   /** It is repeated after a move. */
   | "log"
+  /** It is repeated if the block changes its connection to the primary, which it cannot leave. */
+  | "set"
   /** It reads, and may give up its table locks. */
   | "read"
   /** The block must stay on the primary. */
   | "fix";
+
+export const isLogged = (use: BlockUse): boolean => use === "log" || use === "set";
+export const needsPrimary = (use: BlockUse): boolean => use === "fix" || use === "set";
 
 export type Target = {
   readonly link: NodeLink;
@@ -79,7 +84,7 @@ function targetInMovable(statement: RoutedStatement, log: BlockLog, block: Block
     link === primaryLink ? to("fix") : { link: primaryLink, reason: "open_on_primary", use: "fix" };
 
   const use = useOnAnyServer(statement, log, transaction);
-  if (use === "fix") return toPrimary();
+  if (use === "fix" || (log.needsPrimary && reason !== "failed_transaction")) return toPrimary();
   if (use === "none") return { link: block.link ?? link, reason, use };
   if (use === "log") {
     // The block may go on to write, which must not wait for a standby.
@@ -100,7 +105,10 @@ function useOnPrimary(statement: RoutedStatement, log: BlockLog, block: BlockVie
   const { transaction } = block;
   const use = useOnAnyServer(statement, log, transaction);
   if (use !== undefined) return use;
-  const mayLeave = transaction.block.isLazy || block.defersChoice;
+  const { analysis, size } = statement;
+  if (block.defersChoice && isReplayableOnPrimary(analysis) && log.hasRoom(size)) return "set";
+  const showsPid = analysis.userFunctions.some(({ name }) => name === "pg_backend_pid");
+  const mayLeave = transaction.block.isLazy || (block.defersChoice && !showsPid);
   const isRead = mayLeave && transaction.isolation === "read_committed";
   return isRead && block.isMovableRead(statement) ? "read" : "fix";
 }

@@ -30,7 +30,7 @@ import { BlockLog } from "./block_log.ts";
 import type { BlockReplayContext, Follower } from "./block_replay.ts";
 import { expectReplayed, mayFollowReplay, sendReplay, sendRollback } from "./block_replay.ts";
 import { BlockTimers } from "./block_timers.ts";
-import type { BlockUse, Target } from "./block_use.ts";
+import { type BlockUse, needsPrimary, type Target } from "./block_use.ts";
 import type { LocalParameters } from "./local_parameters.ts";
 
 type TransactionBlockContext = Pick<
@@ -72,7 +72,7 @@ type Fixed = {
   readonly link: NodeLink;
   /** Remains until the statement that fixes the block succeeds, so that it can be retried. */
   readonly log: BlockLog | undefined;
-  /** Remains while the block has only read, so that it can leave an unsuitable connection. */
+  /** Remains while the block has only read or made settings, so that it can leave an unsuitable connection. */
   readonly readLog?: BlockLog | undefined;
 };
 
@@ -269,11 +269,13 @@ export class TransactionBlock implements BlockLocation {
     this.#hasUnseenRead ||= takesSnapshot && (use === "alone" || use === "read");
     this.#awaitsExecute ||= use === "read";
     if (state.name === "fixed" && use === "fix") this.#forbidReplay();
+    const { replayLog } = this;
+    if (use === "set" && replayLog !== undefined) replayLog.needsPrimary = true;
     if (state.name !== "movable") return;
     const { log } = state;
     if (use === "fix") this.#state = { name: "fixed", link, log };
     // Only a server that would reject a hidden write may roll a read back unchecked.
-    else if (use === "read" && !state.isReadOnly)
+    else if (use === "set" || (use === "read" && !state.isReadOnly))
       this.#state = { name: "fixed", link, log, readLog: log };
   }
 
@@ -381,6 +383,8 @@ export class TransactionBlock implements BlockLocation {
         else this.#forbidReplay();
       });
     this.isMoving = true;
+    // The pool has seen the block's settings, but does not see this rollback.
+    if (log.needsPrimary) this.#session.ports.leases?.state.ranUnknown(link.id);
     this.#rollBack(link, log, false);
     internalQueries.onAwaited();
     return false;
@@ -405,7 +409,7 @@ export class TransactionBlock implements BlockLocation {
   #mustMove(link: NodeLink, use: BlockUse): boolean {
     const state = this.#state;
     if (state.name !== "movable") return this.isOffline;
-    const needsBegin = use === "fix" && state.isReadOnly && link === this.#session.primaryLink;
+    const needsBegin = needsPrimary(use) && state.isReadOnly && link === this.#session.primaryLink;
     return link !== state.link || needsBegin;
   }
 
@@ -454,7 +458,7 @@ export class TransactionBlock implements BlockLocation {
     const state = this.#state;
     if (state.name !== "declared" && state.name !== "failed") return;
     const { log } = state;
-    const isReadOnly = link !== session.primaryLink || (this.isLazy && use !== "fix");
+    const isReadOnly = link !== session.primaryLink || (this.isLazy && !needsPrimary(use));
     sendReplay(session, link, log, { isReadOnly, isFollowed });
     this.#state = { name: "movable", log, link, isReadOnly };
     this.#isReplayPending = isFollowed;
