@@ -17,7 +17,8 @@ beforeAll(async () => {
     CREATE TABLE notes AS SELECT generate_series(1, 2) AS tenant;
     ALTER TABLE notes ENABLE ROW LEVEL SECURITY;
     CREATE POLICY own ON notes USING (tenant = current_setting('app.tenant')::int);
-    GRANT SELECT ON sales, notes TO app`);
+    CREATE VIEW plans AS SELECT current_setting('app.plan') AS plan;
+    GRANT SELECT ON sales, notes, plans TO app`);
   standby = await primary.createStandby({
     timezone: "Etc/UTC",
     work_mem: "7MB",
@@ -133,8 +134,6 @@ test.each([
   await untilReadsOn(standby, client, "current_setting('app.plan')");
   await pgpool.logged(/app.tenant is "2" on node 1, but "1" on the primary/);
   await expectPrimaryValues();
-  await primary.sql(`CREATE OR REPLACE VIEW plans AS SELECT current_setting('app.plan') AS plan`);
-  await standby.catchUpWith(primary);
   await untilReadsOn(standby, client, "(SELECT plan FROM plans)");
   expect(await client.rows("SHOW app.region")).toEqual([{ "app.region": "eu" }]);
   expect(await doctor(pgpool)).toContain('app.region is "us" on backend 1');
