@@ -10,7 +10,7 @@ import type { Log } from "../../core/base/ports.ts";
 import type { NodeId } from "../../core/base/state.ts";
 import type { FunctionName, StatementAnalysis } from "../../core/sql/analysis/analyze.ts";
 import { customSettingUseOf, noCustomSettings } from "../../core/sql/analysis/custom_settings.ts";
-import { isBegin } from "../../core/sql/analysis/transaction_end.ts";
+import { isBegin, isPlainEnd } from "../../core/sql/analysis/transaction_end.ts";
 import { returnsPid } from "../../core/sql/rewrite/own_pid.ts";
 import type { SettingName } from "../catalog/code_properties.ts";
 import type { AmbiguousTypes } from "../catalog/compiled_facts.ts";
@@ -70,7 +70,7 @@ export class ConnectionFit {
   #isFixed = false;
   /** Statements that may have run code which the model lacks. */
   #unscanned: StatementAnalysis[] | undefined;
-  /** The client's reads since its last new setting. */
+  /** The reads of the current block since its last new setting. */
   #reads: Set<StatementAnalysis> | undefined;
   #blockCount = 0;
   /** Defined once it has selected a real process ID. A connection must not keep the client alive. */
@@ -188,7 +188,12 @@ export class ConnectionFit {
     if (whole !== undefined) return implicitCode.isKnownStateless(node, whole);
     if (!this.#staysMovable || !this.defersChoice(node) || this.#mayRunUnscanned(node))
       return false;
-    return this.#defined.names.length > 0 || this.#mayPrecedeMove;
+    return this.#mayPrecedeMove || this.#hasUnguarded(node);
+  }
+
+  /** Whether the client has made a setting that some statement reads, such as its tenant. */
+  #hasUnguarded(node: NodeId): boolean {
+    return this.#defined.names.some((name) => this.#isUnguarded(node, name));
   }
 
   /** A move restarts now(), so other reads get a connection on which their block can stay. */
@@ -309,6 +314,7 @@ export class ConnectionFit {
     if (analysis.readTables.length > 0 && this.#blockCount < NEW_CLIENT_BLOCKS)
       this.#recordRead(analysis);
     if (analysis.settingChanges.length > 0 && pathChangeOf(analysis)) this.#recordLookups();
+    if (isPlainEnd(analysis)) this.#reads = undefined;
     for (const name of customSettingUseOf(analysis, sql).defined) this.#define(connection, name);
     if (!usesCatalog(analysis)) return;
     if (
@@ -326,7 +332,7 @@ export class ConnectionFit {
   }
 
   #recordRead(analysis: StatementAnalysis): void {
-    if (this.#blockCount === 0 || analysis.writes.length > 0) return;
+    if (this.#blockCount === 0 || this.#isAlone || analysis.writes.length > 0) return;
     this.#reads ??= new Set();
     if (this.#reads.size < READS_MAX) this.#reads.add(analysis);
   }

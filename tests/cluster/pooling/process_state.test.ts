@@ -234,17 +234,18 @@ describe("a custom setting that the client never made is undefined", () => {
   test("a job without settings keeps its start time and its process", async () => {
     const { run, session, scanned } = await databaseWith(schema);
     await scanned();
-    const signInElsewhere = () => run("BEGIN", lookup, signIn, "COMMIT");
-    await signInElsewhere();
+    await run("BEGIN", lookup, signIn, "COMMIT");
+    const read = "SELECT max(author), statement_timestamp() FROM audit";
+    for (const start of [[], ["SET app.job = 'export'"], []])
+      await session(async (job) => {
+        await outcomeOf(job, ["BEGIN", ...start]);
+        const [{ statement_timestamp: readAt } = {}] = await job.rows(read);
+        const isEarlier = `SELECT now() <= '${readAt}'`;
+        expect([start, await outcomeOf(job, [write, isEarlier, "COMMIT"])]).toEqual([start, "t"]);
+        // This setting follows the read, but not in its transaction.
+        await outcomeOf(job, ["BEGIN", signIn, "COMMIT"]);
+      });
     await session(async (job) => {
-      const readAt = await outcomeOf(job, [
-        "BEGIN",
-        "SELECT count(*) || statement_timestamp()::text FROM audit",
-      ]);
-      const isEarlier = `SELECT now() <= '${readAt?.slice(1)}'`;
-      expect(await outcomeOf(job, [write, isEarlier])).toBe("t");
-      await job.rows("ROLLBACK");
-      await signInElsewhere();
       const pid = await outcomeOf(job, ["BEGIN", lookup, "SELECT pg_backend_pid()"]);
       expect(await outcomeOf(job, [write, "SELECT pg_backend_pid()", "COMMIT"])).toBe(pid);
     });
