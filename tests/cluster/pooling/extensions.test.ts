@@ -124,6 +124,12 @@ test("ordinary statements beside PostGIS, pg_partman and pg_cron need no isolati
             (found) => !found,
           );
 
+        // A custom setting is read on the primary until the servers' values are compared.
+        await eventually(async () => {
+          await a.rows("SELECT my_team() AS compared");
+          return standby.log().includes("AS compared");
+        });
+
         const from = standby.log().length;
         const costly: string[] = [];
         for (const sql of [...reads, ...others]) if (await causesWork(sql)) costly.push(sql);
