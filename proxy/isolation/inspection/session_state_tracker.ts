@@ -32,6 +32,8 @@ import { customSettingsIn, mayUnpin, SessionStateLost } from "./session_state.ts
 import { queryState } from "./state_query.ts";
 import { UntrackedPins } from "./untracked_pins.ts";
 
+const noSql: readonly string[] = [];
+
 interface Client {
   /** Applied to each connection that the client acquires. */
   readonly settings: SessionSettings;
@@ -205,7 +207,7 @@ export class SessionStateTracker {
     const changesState = effect === "text" || effect === "named" || effect === "probe";
     const preparesBySql = label !== "Parse" && analysis.prepares.length > 0;
     const isExecuted = label !== "Parse" && (effect !== "nothing" || analysis.executed.length > 0);
-    const passed = isExecuted ? this.#passedSqlOf(node, sql, analysis, cause) : [];
+    const passed = isExecuted ? this.#passedSqlOf(node, sql, analysis, cause) : noSql;
     if (changesState || passed.length > 0) this.#recordCustomSettings(sql, analysis, passed);
     if (label === "Parse" && changesState)
       this.#parsedState = this.#withStatement(this.#parsedState, sql, analysis);
