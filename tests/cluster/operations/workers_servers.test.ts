@@ -220,7 +220,9 @@ for (const [whose, workers, user, definition] of [
         const [changing, writing] = await enterEach(pgpool, user, superuser);
         const leftByWrite = async () => {
           await writing.rows("INSERT INTO t VALUES (1)");
-          const [row] = await writing.rows("SELECT current_setting('app.tenant', true) AS tenant");
+          // A setting that is read by name would follow its client.
+          const read = "SELECT current_setting('app.' || 'tenant', true) AS tenant";
+          const [row] = await writing.rows(read);
           return row?.["tenant"] ?? "";
         };
         for (let i = 0; i < 2; i++) expect(await leftByWrite()).toBe("");
