@@ -172,7 +172,7 @@ export class ControlPlane implements ClusterControl, EngineControl {
       state: () => controller.state,
       lastPrimary: this.#lastPrimary,
       synchronousStore: options.synchronousStore,
-      isLeader: () => this.#isLeader,
+      peers,
       signal: this.#stop.signal,
     });
     this.#restarts = new RestartCheck({

@@ -15,6 +15,7 @@ import type { RecordStore } from "../../../core/failover/synchronous/record_stor
 import { parseSyncNames } from "../../../core/failover/synchronous/synchronous.ts";
 import { synchronousName } from "../../../core/failover/synchronous/synchronous_mode.ts";
 import { parseSynchronousRecord } from "../../../core/failover/synchronous/synchronous_record.ts";
+import type { WatchdogPeers } from "../../../core/failover/transitions/control.ts";
 import type { Backend } from "../../server/backend.ts";
 import { type ProbeDeps, withBackend } from "../../server/connection.ts";
 import { srCheckLogin } from "../health/probes.ts";
@@ -27,19 +28,20 @@ export type CommitCheckPorts = {
   readonly state: () => ClusterState;
   readonly lastPrimary: LastPrimary;
   readonly synchronousStore: RecordStore;
-  readonly isLeader: () => boolean;
+  readonly peers: Pick<WatchdogPeers, "isLeader" | "otherLeader" | "confirmPrimary"> | undefined;
   readonly signal: AbortSignal;
 };
 
 const TIMEOUT_MS = 3000;
-/** A leader that keeps a refused primary for this long has accepted it, such as on an operator's command. */
+/** A running leader that keeps a refused primary for this long has accepted it, such as on an operator's command. */
 const LEADER_DECISION_MS = 10_000;
 
 export class CommitCheck {
   readonly #ports: CommitCheckPorts;
   /** False from a change of the primary until its first probe is recorded. */
   #isPrimaryRecorded = false;
-  #primaryRefusedAt = Number.POSITIVE_INFINITY;
+  /** The first refusal of the current primary under the current leader. */
+  #refusal: { readonly leader: string | undefined; readonly at: number } | undefined;
 
   constructor(ports: CommitCheckPorts) {
     this.#ports = ports;
@@ -47,7 +49,7 @@ export class CommitCheck {
 
   setPrimaryRecorded(isRecorded: boolean): void {
     this.#isPrimaryRecorded = isRecorded;
-    this.#primaryRefusedAt = Number.POSITIVE_INFINITY;
+    this.#refusal = undefined;
   }
 
   /** See `RestartCheckPorts`. */
@@ -111,18 +113,29 @@ export class CommitCheck {
         mayBeFailover: wasListed || standbys.some(({ timeline }) => timeline === server.timeline),
       }),
     });
-    if (why !== undefined && this.#ports.state().primary === node)
-      this.#primaryRefusedAt = Math.min(this.#primaryRefusedAt, performance.now());
-    return why;
+    return why === undefined || (await this.#isOverruled(node)) ? undefined : why;
+  }
+
+  /** Whether the leader has accepted a primary that this pgpool refuses. */
+  async #isOverruled(node: NodeId): Promise<boolean> {
+    const { deps, state, peers } = this.#ports;
+    if (peers === undefined || peers.isLeader || state().primary !== node) return false;
+    const leader = await peers.otherLeader();
+    if (this.#refusal === undefined || this.#refusal.leader !== leader)
+      this.#refusal = { leader, at: performance.now() };
+    const { wd_store, wd_etcd_lease } = deps.config();
+    // etcd names a leader that hangs until its lease expires.
+    const waitMs = LEADER_DECISION_MS + (wd_store === "etcd" ? wd_etcd_lease * 1000 : 0);
+    if (leader === undefined || performance.now() - this.#refusal.at < waitMs) return false;
+    return await peers.confirmPrimary(node);
   }
 
   /** A promotion, an operator or the watchdog leader has made it the primary. */
   #wasChosen(node: NodeId): boolean {
-    const { deps, state, lastPrimary, isLeader } = this.#ports;
+    const { deps, state, lastPrimary, peers } = this.#ports;
     if (state().primary !== node) return false;
     if (lastPrimary.recordOf(deps.addressOf(node)) === undefined) return true;
-    const isOverruled = performance.now() - this.#primaryRefusedAt >= LEADER_DECISION_MS;
-    return !isLeader() && (!this.#isPrimaryRecorded || isOverruled);
+    return peers?.isLeader === false && !this.#isPrimaryRecorded;
   }
 
   /** Omits standbys that an operator detached, which is how their WAL is given up. */

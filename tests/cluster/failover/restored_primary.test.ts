@@ -1,6 +1,8 @@
 /** A primary that is restored or upgraded, by mistake or with the documented steps. */
 
 import { expect } from "bun:test";
+import { existsSync } from "node:fs";
+import { join } from "node:path";
 import { EtcdMembers } from "../harness/etcd.ts";
 import {
   pcp,
@@ -195,6 +197,8 @@ etcdTest("a pgpool that is not the leader also refuses a restored primary", asyn
       ...builtin,
       wd_store: "etcd",
       wd_etcd_endpoints: endpoints,
+      // Longer than a running leader needs to accept or refuse the server.
+      wd_etcd_lease: 20,
       health_check_period: 0,
       failover_on_backend_shutdown: false,
     },
@@ -218,6 +222,40 @@ etcdTest("a pgpool that is not the leader also refuses a restored primary", asyn
     await eventually(() => other.sql("INSERT INTO t VALUES (3)"));
     expect(await rowsOf(backends[1] as Postgres)).toMatch(/^1,(2,)?3$/);
     expect(await rowsOf(primary)).toBeNull();
+  });
+});
+
+systemTest("a pgpool that is not the leader uses a primary that the leader accepts", async () => {
+  await using scope = new Scope();
+  const primary = await Postgres.create(scope, { hba });
+  await primary.sql("CREATE TABLE t (v int)");
+  await primary.stop();
+  await shell(scope, primary, "cp -a . ../snapshot");
+  await primary.start();
+  await primary.sql("INSERT INTO t VALUES (1)");
+  const cluster = await WatchdogCluster.create(scope, {
+    backends: [primary, await primary.createStandby()],
+    config: {
+      ...builtin,
+      auto_promote: false,
+      health_check_period: 0,
+      failover_on_backend_error: false,
+      failover_on_backend_shutdown: false,
+      backend_flag0: "DISALLOW_TO_FAILOVER",
+    },
+  });
+  await cluster.withDiagnostics(async () => {
+    await cluster.start();
+    const { id } = await cluster.untilAgreed();
+    const [leader, other] = [cluster.pgpool(id), cluster.pgpool((id + 1) % 3)];
+    await eventually(() => existsSync(join(other.dir, "pgpool_primary")));
+    await primary.kill();
+    await shell(scope, primary, "rm -r ./*; cp -a ../snapshot/. .");
+    await primary.start();
+    await other.logged(/node 0 is not used as the primary/);
+    await pcp(leader, "attach_node", "0");
+    await eventually(() => other.sql("INSERT INTO t VALUES (2)"));
+    expect(await rowsOf(primary)).toBe("2");
   });
 });
 
