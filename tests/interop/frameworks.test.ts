@@ -36,8 +36,11 @@ type Framework = {
   readonly command: () => Promise<Command>;
   /** Whether the database has the trigger of history.sql. */
   readonly hasHistory?: boolean;
-  /** Requests of new clients that make a setting when their block can no longer move. Each needs a login. */
-  readonly lateSetters?: readonly string[];
+  /**
+   * Requests that need a connection on which the tenant is undefined. Each can cost a login, because
+   * the next tenant to get that connection defines it.
+   */
+  readonly needUndefinedTenant?: readonly string[];
 };
 
 const frameworks: readonly Framework[] = [
@@ -46,7 +49,7 @@ const frameworks: readonly Framework[] = [
     needs: ["django"],
     command: () => python("django, psycopg2", "django_app.py"),
     hasHistory: true,
-    lateSetters: ["report"],
+    needUndefinedTenant: ["anonymous", "report"],
   },
   {
     name: "Spring with HikariCP",
@@ -129,14 +132,14 @@ async function runApplication(
   });
   await application.warmUp();
   const [onPrimary, onStandby] = [countLogins(primary, database), countLogins(standby, database)];
-  const countLateSetters = () =>
+  const countCostly = () =>
     application.responses.filter(({ request }) =>
-      framework.lateSetters?.includes(request.split(" ")[1] ?? ""),
+      framework.needUndefinedTenant?.includes(request.split(" ")[1] ?? ""),
     ).length;
-  const lateSettersBefore = countLateSetters();
+  const costlyBefore = countCostly();
   await application.run();
   return {
-    loginsMax: POOL_SIZE + countLateSetters() - lateSettersBefore,
+    loginsMax: POOL_SIZE + countCostly() - costlyBefore,
     responses: application.responses,
     logins: {
       primary: countLogins(primary, database) - onPrimary,

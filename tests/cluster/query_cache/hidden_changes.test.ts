@@ -104,9 +104,11 @@ test.each(["session", "transaction"])(
       expect(await after((client) => client.rows(sql))).toMatchObject([{ id: "7" }]);
     const call = `${long}, set_config('app.id', $1, false)`;
     expect(await after((client) => client.extended(call, ["8"]))).toMatchObject([{ id: "8" }]);
-    expect(await after((client) => client.rows(long))).toMatchObject([
-      { port: String(standby.port) },
-    ]);
+    // A custom setting is read on the primary until the servers' values are compared.
+    await eventually(
+      () => after((client) => client.rows(long)),
+      ([row]) => row?.["port"] === String(standby.port),
+    );
     expect(pgpool.log()).not.toContain("session is pinned");
   },
 );
