@@ -1,6 +1,6 @@
 /**
- * Decides whether a read leaves nothing in its transaction but table locks, and does not depend on
- * which transaction it runs in. Code that the model cannot see through counts as doing both.
+ * Decides whether a read leaves nothing in its transaction but table locks and local custom settings,
+ * and does not depend on which transaction it runs in. Code that the model cannot see through counts as doing both.
  */
 
 import type { StatementAnalysis } from "../../core/sql/analysis/analyze.ts";
@@ -10,6 +10,7 @@ import {
   sideEffectFreeFunctions,
   statefulFunctions,
 } from "../../core/sql/analysis/builtin_functions.ts";
+import { isPlainCustomName } from "../../core/sql/analysis/code/findings.ts";
 import { hasRelativeTime } from "../../core/sql/syntax/parse_time.ts";
 import { FIRST_USER_OID } from "./catalog_filters.ts";
 import {
@@ -48,7 +49,7 @@ const isPlainSelect = (analysis: StatementAnalysis, sql: string): boolean =>
   analysis.cache.isForceCacheable &&
   analysis.writes.length === 0 &&
   analysis.writtenTables.length === 0 &&
-  analysis.settingChanges.length === 0 &&
+  analysis.settingChanges.every(({ name = "", isLocal }) => isLocal && isPlainCustomName(name)) &&
   !analysis.needsPrimary &&
   !analysis.readsSessionState &&
   !analysis.usesTransactionTime &&
@@ -60,7 +61,9 @@ function reachesOnlyMovable(model: DatabaseModel, analysis: StatementAnalysis): 
   if (model.lacksCode || indirectCalls(analysis).length > 0) return false;
   if (indirectTimeCalls(analysis).length > 0) return false;
   if (reads.some(({ schema }) => schema !== undefined && isSystemSchema(schema))) return false;
-  const called = calls.map((name) => model.functionsNamed(name));
+  const called = calls
+    .map((name) => model.functionsNamed(name))
+    .filter((overloads) => analysis.settingChanges.length === 0 || !isSetConfig(overloads));
   // An unknown function may be new. The model omits ordinary tables.
   if (called.some((overloads) => overloads.length === 0)) return false;
   const reached = new Set<Relation | AnyFunction>([
@@ -75,6 +78,9 @@ function reachesOnlyMovable(model: DatabaseModel, analysis: StatementAnalysis): 
   }
   return true;
 }
+
+const isSetConfig = (overloads: readonly AnyFunction[]): boolean =>
+  overloads.length > 0 && overloads.every((each) => each.name === "set_config" && !isStored(each));
 
 /** Undefined if the object itself prevents a move. */
 type Used = readonly (Relation | AnyFunction)[] | undefined;

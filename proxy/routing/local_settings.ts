@@ -42,6 +42,10 @@ export const isReplayableOnPrimary = (analysis: StatementAnalysis): boolean =>
       to === "value" && !unreplayableSettings.has(name) && name !== "session_authorization",
   );
 
+/** A SELECT whose settings could get other values if it ran again, as from a table. */
+export const computesSettings = (analysis: StatementAnalysis): boolean =>
+  analysis.statement.kind === "select" && analysis.settingChanges.length > 0 && !onlySets(analysis);
+
 export const onlySetsLocally = (analysis: StatementAnalysis): boolean =>
   onlySets(analysis) && analysis.settingChanges.every(({ isLocal }) => isLocal);
 

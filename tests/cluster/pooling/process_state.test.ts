@@ -130,15 +130,16 @@ describe("a custom setting that the client never made is undefined", () => {
   const signIn = "SELECT set_config('app.author', 'ann', true)";
   const unnamed = (sql: string) => [parse("", sql), bind(""), execute()];
   const query = (sql: string) => frame("Q", cString(sql));
+  let preparedCount = 0;
   /** The writes that send the statements. Each is a list of requests. */
   const protocols = {
     simple: (statements: string[]) => statements.map((sql) => [[query(sql)]]),
     extended: (statements: string[]) => statements.map((sql) => [[...unnamed(sql), sync]]),
     "separate Parse": (statements: string[]) =>
-      statements.flatMap((sql, at) => [
-        [[parse(`s${at}`, sql), sync]],
-        [[bind(`s${at}`), execute(), sync]],
-      ]),
+      statements.flatMap((sql) => {
+        const name = `s${++preparedCount}`;
+        return [[[parse(name, sql), sync]], [[bind(name), execute(), sync]]];
+      }),
     pipeline: (statements: string[]) => [statements.map((sql) => [query(sql)])],
     "one segment": (statements: string[]) => [[[...statements.flatMap(unnamed), sync]]],
   };
@@ -198,6 +199,8 @@ describe("a custom setting that the client never made is undefined", () => {
   test.each([
     [["BEGIN", "SET app.tenant = 1", "SET app.author = 'ann'"]],
     [["BEGIN", "SET search_path = public", "SET LOCAL app.author = 'ann'"]],
+    [["BEGIN", "SELECT set_config('app.tenant', count(*)::text, true) FROM audit", signIn]],
+    [["BEGIN", "SELECT set_config('app.tenant', (SELECT max(author) FROM audit), true)", signIn]],
     [["BEGIN", "SELECT set_config('app.tenant', '1', false)", signIn]],
     [
       [
@@ -277,6 +280,35 @@ describe("a custom setting that the client never made is undefined", () => {
       expect(await outcomeOf(client, [lookup])).toBe("0");
     });
   });
+
+  test.each(Object.keys(protocols) as (keyof typeof protocols)[])(
+    "a setting from a table keeps its value when the block changes its connection: %s",
+    async (protocol) => {
+      const { run, session, scanned, direct } = await databaseWith(
+        `${schema}; CREATE TABLE members (tenant text); INSERT INTO members VALUES (NULL)`,
+      );
+      await scanned();
+      const tenant = "Zoë's \\ shop";
+      const logIn =
+        "SELECT set_config('app.tenant', tenant, true), inet_client_port() FROM members";
+      const last = `${write}, current_setting('app.tenant'), inet_client_port()`;
+      const savepoint = ["SAVEPOINT s", "SET LOCAL app.tenant = other", "ROLLBACK TO s"];
+      let moves = 0;
+      for (const between of [[], [lookup], savepoint, []]) {
+        await direct(`UPDATE members SET tenant = $$${tenant}$$`);
+        await run("BEGIN", signIn, "SET LOCAL app.tenant = 1", "COMMIT");
+        await session(async (client) => {
+          const [, first] = await outcomeIn(protocol, client, ["BEGIN", logIn]);
+          await direct("UPDATE members SET tenant = 'changed'");
+          const [author, found, port] = await outcomeIn(protocol, client, [...between, last]);
+          expect([between, author, found]).toEqual([between, null, tenant]);
+          moves += Number(port !== first);
+          await client.rows("COMMIT");
+        });
+      }
+      expect(moves).toBeGreaterThan(0);
+    },
+  );
 
   test("a block does not leave its connection after a read that has written", async () => {
     const { run, session, scanned, direct } = await databaseWith(`${schema};

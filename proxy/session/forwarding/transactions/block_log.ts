@@ -1,8 +1,10 @@
 /** What a transaction block must repeat on another connection: its BEGIN, local settings and savepoints. */
 
+import type { StatementAnalysis } from "../../../../core/sql/analysis/statement_analysis.ts";
 import { FRONTEND } from "../../../../core/wire/codes.ts";
 import { HEADER_SIZE } from "../../../../core/wire/frame.ts";
 import type { ClientTransaction } from "../../../routing/client_transaction.ts";
+import { computesSettings } from "../../../routing/local_settings.ts";
 import { parseOf, runMessagesOf } from "../../protocol/internal_messages.ts";
 import { concatenated } from "../../protocol/partial_frame.ts";
 import type { PendingResponse } from "../../protocol/pending_response.ts";
@@ -13,6 +15,8 @@ import type { Prepared } from "../../statements/statements.ts";
 /** A block with more is fixed to the primary. */
 const ENTRIES_MAX = 16;
 const SIZE_MAX = 32 * 1024;
+
+const DATABASE_ENCODING = "pg_catalog.getdatabaseencoding()";
 
 /** `messages` are a Parse, Bind and Execute of the unnamed statement. */
 export type LogEntry = StatementText & { readonly messages: Uint8Array };
@@ -40,6 +44,10 @@ export class BlockLog {
   /** Includes statements that are pending or have failed. */
   #count = 0;
   #size = 0;
+  hasSavepoint = false;
+  hasComputedSettings = false;
+  /** Local settings whose values only the block's server knows. */
+  #computed: Set<string> | undefined;
 
   constructor(begin: StatementText) {
     this.begin = begin;
@@ -58,7 +66,39 @@ export class BlockLog {
   expect(entry: LogEntry, pending: PendingResponse): void {
     this.#count++;
     this.#size += entry.messages.length;
-    pending.onSuccess = () => this.entries.push(entry);
+    const { analysis } = entry;
+    const isComputed = computesSettings(analysis);
+    this.hasSavepoint ||= analysis.statement.kind === "transaction";
+    this.hasComputedSettings ||= isComputed;
+    pending.onSuccess = () => (isComputed ? this.#addComputed(analysis) : this.entries.push(entry));
+  }
+
+  #addComputed({ settingChanges }: StatementAnalysis): void {
+    this.#computed ??= new Set();
+    for (const { name = "" } of settingChanges) this.#computed.add(name);
+  }
+
+  /** Expressions for the values of the computed settings, in a form that every encoding keeps. */
+  get computedValuesSql(): readonly string[] {
+    return [...(this.#computed ?? [])].map((name) => {
+      const value = `pg_catalog.current_setting('${name}', true)`;
+      return `pg_catalog.encode(pg_catalog.convert_to(${value}, ${DATABASE_ENCODING}), 'hex')`;
+    });
+  }
+
+  /** Logs the results of `computedValuesSql` as settings that a replay makes. */
+  logComputedValues(
+    values: readonly (string | null)[],
+    analyze: (sql: string) => StatementAnalysis,
+  ): void {
+    for (const [index, name] of [...(this.#computed ?? [])].entries()) {
+      const hex = values[index];
+      if (typeof hex !== "string") continue;
+      const value = `pg_catalog.convert_from(pg_catalog.decode('${hex}', 'hex'), ${DATABASE_ENCODING})`;
+      const sql = `SELECT pg_catalog.set_config('${name}', ${value}, true)`;
+      this.entries.push({ sql, analysis: analyze(sql), messages: runMessages(sql) });
+    }
+    this.#computed = undefined;
   }
 }
 

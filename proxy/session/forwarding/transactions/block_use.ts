@@ -110,7 +110,9 @@ function useOnPrimary(statement: RoutedStatement, log: BlockLog, block: BlockVie
   const showsPid = analysis.userFunctions.some(({ name }) => name === "pg_backend_pid");
   const mayLeave = transaction.block.isLazy || (block.defersChoice && !showsPid);
   const isRead = mayLeave && transaction.isolation === "read_committed";
-  return isRead && block.isMovableRead(statement) ? "read" : "fix";
+  if (!isRead || !block.isMovableRead(statement)) return "fix";
+  if (analysis.settingChanges.length === 0) return "read";
+  return block.defersChoice && !log.hasSavepoint && log.hasRoom(size) ? "set" : "fix";
 }
 
 /** Undefined if it depends on the server. */
@@ -126,5 +128,7 @@ function useOnAnyServer(
   const isNameOnly = kind === "deallocate" && !analysis.multiStatement;
   if (isPlainEnd(analysis) || kind === "empty" || isNameOnly) return "none";
   if (!isReplayable(analysis, transaction)) return undefined;
+  // Only the current values of computed settings can be copied, not those at a savepoint.
+  if (kind === "transaction" && log.hasComputedSettings) return "fix";
   return log.hasRoom(size) ? "log" : "fix";
 }

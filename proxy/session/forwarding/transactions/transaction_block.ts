@@ -376,12 +376,16 @@ export class TransactionBlock implements BlockLocation {
 
   /** Always returns false. */
   #leaveChecked(link: NodeLink, log: BlockLog, protocol: Protocol): false {
-    const { internalQueries, transaction } = this.#session;
-    if (this.#state.name === "fixed" && !transaction.readOnlyTransaction)
-      return internalQueries.row(link, hasOnlyReadSql, protocol, (row) => {
-        if (row?.[0] === "t") this.#state = { name: "movable", log, link, isReadOnly: false };
-        else this.#forbidReplay();
+    const { internalQueries, router, transaction } = this.#session;
+    const values = log.computedValuesSql;
+    if (this.#state.name === "fixed" && (!transaction.readOnlyTransaction || values.length > 0)) {
+      const sql = [hasOnlyReadSql, ...values].join(", ");
+      return internalQueries.row(link, sql, protocol, (row) => {
+        if (row?.[0] !== "t") return this.#forbidReplay();
+        log.logComputedValues(row.slice(1), (each) => router.analysis(each));
+        this.#state = { name: "movable", log, link, isReadOnly: false };
       });
+    }
     this.isMoving = true;
     // The pool has seen the block's settings, but does not see this rollback.
     if (log.needsPrimary) this.#session.ports.leases?.state.ranUnknown(link.id);
