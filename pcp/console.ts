@@ -118,6 +118,8 @@ export async function executeConsoleCommand(
       return await services.blocks.block(command);
     case "unblock_statement":
       return await services.blocks.unblock(command.queryId);
+    case "check_move":
+      return await services.checkMove(command.from, command.to);
     case "reload":
       return await services.reload("local");
     case "shutdown":

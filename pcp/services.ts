@@ -80,6 +80,8 @@ export interface PcpServices {
   ): Promise<void>;
   /** Resolves when the command has completed on all pgpools. */
   onPeers(command: PeerCommand, signal: AbortSignal): Promise<void>;
+  /** Rejects unless a reload during a pause would leave writes on the server `to`. */
+  checkMove(from: string, to: string): Promise<void>;
   /** Terminates the session with this pid in SHOW pool_processes. */
   killClient(pid: number): Promise<void>;
   /**

@@ -69,6 +69,7 @@ export type PcpServiceDeps = {
   /** Also acts on the clients of older processes. */
   readonly act: PcpServices["onDatabase"];
   readonly onPeers: PcpServices["onPeers"];
+  readonly checkMove: PcpServices["checkMove"];
   /** Rejects if `pgpool upgrade` is replacing this process. */
   readonly runNodeCommand: <T>(execute: () => Promise<T>) => Promise<T>;
   /** Throws in the old process of an upgrade. */
@@ -220,6 +221,7 @@ export function createPcpServices(deps: PcpServiceDeps): PcpServices {
       return deps.act(action, database, signal, durationMs);
     },
     onPeers: deps.onPeers,
+    checkMove: deps.checkMove,
     killClient: async (pid) => {
       if (!(await clients.killClient(pid))) throw new ConsoleError(`client ${pid} does not exist`);
     },

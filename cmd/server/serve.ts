@@ -7,7 +7,6 @@ import { randomBytes } from "node:crypto";
 import { ConfigError, PgpoolError } from "../../core/base/errors.ts";
 import type { MemberTable } from "../../core/base/members.ts";
 import type { Log, LogSeverity } from "../../core/base/ports.ts";
-import type { NodeId } from "../../core/base/state.ts";
 import {
   type ClusterState,
   hasPrimary,
@@ -23,12 +22,7 @@ import { directoryOf, resolvePath } from "../../core/config/path.ts";
 import { withConsoleSetting } from "../../core/config/pgbouncer_mode.ts";
 import { reloadConfig } from "../../core/config/reload.ts";
 import type { Config } from "../../core/config/schema.ts";
-import {
-  movesCluster,
-  onlyServerOf,
-  serverAddresses,
-  writeNodes,
-} from "../../core/config/server_move.ts";
+import { serverAddresses } from "../../core/config/server_move.ts";
 import { serverOf } from "../../core/failover/primary/primary_record.ts";
 import { resourceErrorOf } from "../../core/failover/servers/resource_errors.ts";
 import { createLog, type LogSettings, logSettingsOf, silentLog } from "../../core/log/log.ts";
@@ -42,7 +36,6 @@ import type { ClientService } from "../../proxy/engine/client_service.ts";
 import { Engine } from "../../proxy/engine/engine.ts";
 import { engineClock } from "../../proxy/engine/engine_clock.ts";
 import { CurrentControlPlane } from "../../proxy/failover/current_control_plane.ts";
-import type { NodeProbe } from "../../proxy/failover/health/probes.ts";
 import { fenceLogin } from "../../proxy/failover/health/probes.ts";
 import { OnlineRecovery } from "../../proxy/failover/recovery.ts";
 import type { Members } from "../../proxy/failover/servers/members.ts";
@@ -62,11 +55,11 @@ import type { UrlFile } from "./auth/url_file.ts";
 import { BlockFile } from "./block_file.ts";
 import { BlockList } from "./block_list.ts";
 import { type ClientServiceDeps, createClientService } from "./client_service.ts";
-import { findNewPrimary, requireMovable, withNewServers } from "./cluster_move.ts";
+import { checkMove, type Move, type MoveContext, planMove } from "./cluster_move.ts";
 import { ControlService } from "./control_service.ts";
 import { HttpService } from "./http_service.ts";
 import { loadParser } from "./load_parser.ts";
-import { hasNewSource, membersOf, waitForServers } from "./member_source.ts";
+import { membersOf, waitForServers } from "./member_source.ts";
 import { Pauses } from "./pause/pauses.ts";
 import { createPeerService } from "./pause/peer_service.ts";
 import { createPcpServices, openPcpSockets, type PcpServiceDeps, servePcp } from "./pcp_service.ts";
@@ -393,6 +386,10 @@ class Server {
         await pauses.act(...command);
       },
       onPeers: (command, signal) => peers.commands.execute(command, signal),
+      checkMove: (from, to) => {
+        const next = this.#reread(silentLog, cluster.state);
+        return checkMove(this.#moveContext(next, proxy, pauses), from, to);
+      },
       requireReloadable: () => upgrades.requireReloadable(),
       runNodeCommand: (execute) => upgrades.runNodeCommand(execute),
       cluster,
@@ -784,7 +781,7 @@ class Server {
   ): Promise<void> {
     const { predecessor } = this.#options;
     const next = this.#reread(log, proxy.cluster.state);
-    const move = await this.#planMove(next, proxy, pauses);
+    const move = await planMove(this.#moveContext(next, proxy, pauses));
     if (move === undefined) await proxy.cluster.prepareReload(next.config);
     const isPausedMove = move?.servers !== undefined;
     if (isPausedMove && control.stopping)
@@ -798,40 +795,34 @@ class Server {
   async #previewReload(proxy: ProxyComponents, pauses: Pauses): Promise<ReloadTarget | undefined> {
     const { state } = proxy.cluster;
     const next = this.#reread(silentLog, state);
-    const move = await this.#planMove(next, proxy, pauses);
+    const move = await planMove(this.#moveContext(next, proxy, pauses));
     if (move !== undefined) return { isMove: true, address: move.address, serverId: move.serverId };
     const writer = state.nodes.find(({ id }) => id === settledPrimaryOrMain(state));
     return writer && { isMove: false, address: serverOf(writer), serverId: writer.identity?.id };
   }
 
-  /** Undefined if writes stay where they are. @throws ConfigError if the cluster cannot move */
-  async #planMove(
-    next: LoadedInput,
-    proxy: ProxyComponents,
-    pauses: Pauses,
-  ): Promise<Move | undefined> {
-    const { cluster, engine, recovery } = proxy;
-    // Without a pause, a new source only reports other members of the same cluster.
-    const isMove =
-      movesCluster(writeNodes(cluster.state), next.config) ||
-      (pauses.isComplete && hasNewSource(this.#config, next.config));
-    if (!isMove) return undefined;
-    // One server moves as in PgBouncer: without a pause, and even if the new one is down.
-    const only = onlyServerOf(this.#config) && onlyServerOf(next.config);
-    if (only !== undefined) return { primary: only.id, address: serverOf(only) };
-    requireMovable({ pauses, cluster, recovery });
-    const config = await withNewServers(next, (name) => this.#path(name));
-    const { node, identity } = await this.#findNewPrimary(
-      { ...next, config },
-      engine.backendDeps.transport,
-    );
-    requireMovable({ pauses, cluster, recovery }); // the pause may have expired meanwhile
-    const address = serverOf(nodeAddress(config, node));
-    return { primary: node, address, serverId: identity?.id, servers: config.backends };
+  #moveContext(next: LoadedInput, proxy: ProxyComponents, pauses: Pauses): MoveContext {
+    const { deps, engine, clients, cluster, recovery } = proxy;
+    return {
+      next,
+      current: deps,
+      withProbeDeps: (config, run) =>
+        this.#withProbeDeps({ ...next, config }, engine.backendDeps.transport, run),
+      pathOf: (name) => this.#path(name),
+      hasUrlFile: this.#options.urlFile !== undefined,
+      pauses,
+      clients,
+      cluster,
+      recovery,
+    };
   }
 
   /** The new servers may need other passwords and certificates, which must not apply yet. */
-  async #findNewPrimary(next: LoadedInput, transport: Transport): Promise<NodeProbe> {
+  async #withProbeDeps<T>(
+    next: LoadedInput,
+    transport: Transport,
+    run: (deps: ProbeDeps) => Promise<T>,
+  ): Promise<T> {
     const { config } = next;
     const log = silentLog; // `#apply` logs these messages
     const auth = this.#createAuth(
@@ -841,7 +832,7 @@ class Server {
     try {
       auth.openPasswords(log);
       const backendDeps = auth.backend(transport, auth.tlsFiles(log), log);
-      return await findNewPrimary({
+      return await run({
         config: () => config,
         backendDeps: () => backendDeps,
         addressOf: (node) => nodeAddress(config, node),
@@ -886,15 +877,6 @@ class Server {
     this.#watchMembers(proxy);
   }
 }
-
-/** Where a reload moves the cluster. */
-type Move = {
-  readonly primary: NodeId;
-  readonly address: string;
-  readonly serverId?: string | undefined;
-  /** Set if they were probed during a pause. */
-  readonly servers?: Config["backends"];
-};
 
 /** Opened before the other components are created. */
 type Resources = {

@@ -140,6 +140,7 @@ export class Fixture {
       recoverNode: note("recover"),
       onDatabase: note("database"),
       onPeers: note("peers"),
+      checkMove: note("check move"),
       killClient: async (pid) => void this.calls.push(["kill client", pid]),
       checkLocks: async () => {},
       consoleInfo: async () => ({ now: 0, memory: [], hosts: [] }),

@@ -112,6 +112,16 @@ export class Pauses {
     );
   }
 
+  /** Whether completed pauses hold the clients of all these databases. False without any pause. */
+  covers(databases: readonly string[]): boolean {
+    const paused = [...this.#active].flatMap(({ database, isComplete }) =>
+      isComplete ? [database] : [],
+    );
+    return (
+      this.isComplete || (paused.length > 0 && databases.every((name) => paused.includes(name)))
+    );
+  }
+
   /** The error for the operator, if a pause has reached its deadline and no RESUME has reported it. */
   expiryOf(database: string | undefined): ConsoleError | undefined {
     const found = [...this.#expired].find(([pause]) => overlaps(pause, database));

@@ -57,6 +57,8 @@ export type ConsoleCommand =
   | { readonly kind: "kill_client"; readonly client: number }
   | BlockCommand
   | { readonly kind: "reload" }
+  /** For `pgpool move`: a dry run of a reload. The arguments are server IDs. */
+  | { readonly kind: "check_move"; readonly from: string; readonly to: string }
   /** Resets the statement statistics. */
   | { readonly kind: "reset" }
   | { readonly kind: "set"; readonly name: string; readonly value: string }
@@ -70,6 +72,7 @@ export class ConsoleError extends PgpoolError {
 const COMMAND_PATTERN = /^\s*(\w+)(?:\s+("(?:[^"]|"")+"|[^\s;"]+))?\s*(?:;\s*)?$/;
 const CLAUSES_PATTERN =
   /^\s*(pause|resume|reload)(?:\s+("(?:[^"]|"")+"|[^\s;"]+))??(?:\s+for\s+('[^']*'|"(?:[^"]|"")*"|[^\s;'"]+))?(\s+on\s+peers)?\s*(?:;\s*)?$/i;
+const CHECK_MOVE_PATTERN = /^CHECK_MOVE (\w+) (\w+)$/;
 const SET_PATTERN =
   /^\s*set\s+(\w+)(?:\s*=|\s+to\b)\s*('(?:[^']|'')*'|"(?:[^"]|"")*"|[^\s;'"]+)\s*(?:;\s*)?$/i;
 
@@ -80,6 +83,8 @@ const unquote = (text: string, mark: string): string =>
 export function parseConsoleCommand(text: string): ConsoleCommand {
   const extended = parseBlockCommand(text) ?? parseClauses(text);
   if (extended !== undefined) return extended;
+  const [, from, to = ""] = CHECK_MOVE_PATTERN.exec(text) ?? [];
+  if (from !== undefined) return { kind: "check_move", from, to };
   const [, key, value = ""] = SET_PATTERN.exec(text) ?? [];
   if (key !== undefined)
     return {

@@ -180,13 +180,56 @@ for (const [name, layout] of Object.entries(moves)) {
     }));
 }
 
-test("without PAUSE a transaction ends on the old server, and a waiting statement moves", () =>
-  withPgpool({ main: a }, { default_pool_size: 1 }, async ({ connect, reload, untilWaiting }) => {
+const entryOn = (server: Postgres): Layout => ({ main: a, entries: [`test = ${at(server)}`] });
+
+test("the only server is replaced by another cluster only while its clients are paused", () =>
+  withPgpool({ main: a }, {}, async ({ connect, operator, reload }) => {
+    const client = await connect();
+    await (await connect({ database: "postgres" })).rows("SELECT 1");
+    await expect(reload({ main: b })).rejects.toThrow();
+    const refusal = async () => (await operator.query("RELOAD")).errors[0]?.D;
+    expect(await refusal()).toContain("clients are not paused");
+    await operator.rows("PAUSE postgres");
+    expect(await refusal()).toContain("clients are not paused");
+    expect(await serverOf(client)).toBe("a");
+    await operator.rows("RESUME postgres");
+    await reload({ main: a }, { backend_hostname0: "localhost" });
+    expect(await serverOf(client)).toBe("a");
+  }));
+
+test("a promoted standby replaces the only server without a pause", async () => {
+  const standby = await a.createStandby();
+  await standby.sql("SELECT pg_promote()");
+  await withPgpool({ main: a }, {}, async ({ connect, reload }) => {
+    const client = await connect();
+    await reload({ main: standby });
+    expect(await values(client, query("SHOW port"))).toEqual([String(standby.port)]);
+  });
+  await standby.stop("immediate");
+});
+
+test("a new server must have the databases and roles in use, unless they were dropped", async () => {
+  await a.createRole("clerk", app.password);
+  await a.sql("CREATE DATABASE crm");
+  await withPgpool({ main: a }, { auth_user: superuser }, async ({ connect, operator, reload }) => {
+    const client = await connect({ database: "crm", user: "clerk" });
+    await client.rows("SELECT 1");
+    await operator.rows("PAUSE");
+    await expect(reload({ main: b })).rejects.toThrow();
+    expect((await operator.query("RELOAD")).errors[0]?.D).toMatch(/Database "crm".*Role "clerk"/s);
+    client.destroy();
+    await a.sql("DROP DATABASE crm WITH (FORCE)");
+    await reload({ main: b });
+  });
+});
+
+test("without PAUSE a transaction ends on an entry's old server, and a waiting statement moves", () =>
+  withPgpool(entryOn(a), { default_pool_size: 1 }, async ({ connect, reload, untilWaiting }) => {
     const [running, waiting] = [await connect(), await connect()];
     await running.rows("BEGIN; SET work_mem = '7MB'; INSERT INTO writes VALUES ('running')");
     waiting.send(query(WHICH));
     await untilWaiting(1);
-    await reload({ main: b });
+    await reload(entryOn(b));
     expect(await values(waiting)).toEqual(["b"]);
     expect(await serverOf(running)).toBe("a");
     await running.rows("COMMIT");
@@ -240,7 +283,8 @@ test("clients that cannot move are disconnected, and their paused writes run now
 test("one reload moves the cluster, and leaves, changes or removes other entries", async () => {
   const before = ["test", "stays", "renamed", "removed"].map((name) => `${name} = ${at(a)}`);
   const sessions = `sessions = ${at(a)} pool_mode=session`;
-  await withPgpool({ main: a, entries: [...before, sessions] }, {}, async ({ connect, reload }) => {
+  await withPgpool({ main: a, entries: [...before, sessions] }, {}, async (fixture) => {
+    const { connect, operator, reload } = fixture;
     const to = (database: string) => connect({ database });
     const [moved, renamed, removed] = [await to("test"), await to("renamed"), await to("removed")];
     const [idle, pinned, begun] = [await to("stays"), await to("stays"), await to("stays")];
@@ -249,7 +293,9 @@ test("one reload moves the cluster, and leaves, changes or removes other entries
     await pinned.rows("CREATE TEMP TABLE t ()");
     await begun.rows("BEGIN");
     const entries = [`test = ${at(b)}`, `stays = ${at(a)}`, "renamed = dbname=postgres", sessions];
+    for (const name of ["test", "renamed"]) await operator.rows(`PAUSE ${name}`);
     await reload({ main: b, entries });
+    for (const name of ["test", "renamed"]) await operator.rows(`RESUME ${name}`);
     expect(await serverOf(moved)).toBe("b");
     for (const client of [idle, pinned, begun, session, await to("stays")])
       expect(await serverOf(client)).toBe("a");
@@ -263,11 +309,11 @@ test("one reload moves the cluster, and leaves, changes or removes other entries
 });
 
 test("a session-mode client does not move without its locks or channels", () =>
-  withPgpool({ main: a, entries: ["test = pool_mode=session"] }, {}, async (fixture) => {
+  withPgpool({ main: a, entries: [`test = ${at(a)} pool_mode=session`] }, {}, async (fixture) => {
     const [locking, listening] = [await fixture.connect(), await fixture.connect()];
     await locking.rows("SELECT pg_advisory_lock(1)");
     await listening.rows("LISTEN events");
-    await fixture.reload({ main: b, entries: ["test = pool_mode=session"] });
+    await fixture.reload({ main: a, entries: [`test = ${at(b)} pool_mode=session`] });
     await expectDisconnected(locking, "advisory lock");
     await expectDisconnected(listening, "LISTEN");
   }));
@@ -286,16 +332,17 @@ test("an entry's old password is not sent to its new server", async () => {
   });
 });
 
-test("a new address replaces a detached server, and auth_query follows it", () => {
+test("a new address replaces a detached server, and auth_query follows it", async () => {
+  const lost = await a.createStandby();
   const config = {
     auth_user: superuser,
     backend_flag0: "ALLOW_TO_FAILOVER",
     health_check_user: superuser,
     health_check_period: 1,
   };
-  return withPgpool({ main: a }, config, async ({ pgpool, connect, reload }) => {
+  await withPgpool({ main: lost }, config, async ({ pgpool, connect, reload }) => {
     expect(await serverOf(await connect())).toBe("a");
-    await reload({ main: a }, { backend_hostname0: pgpool.dir }); // has no such socket
+    await lost.stop("immediate");
     await pgpool.logged(/All the DB nodes are in down status/, 60_000);
     await reload({ main: b });
     expect(await serverOf(await connect())).toBe("b");
@@ -333,7 +380,7 @@ test("pgbench -M prepared has no failed transaction, with two workers", () => {
         [a, a, b],
       ] as const) {
         if (isPaused) await operator.rows("PAUSE test");
-        await reload(layout(main, to));
+        await reload(layout(isPaused ? main : a, to));
         if (!isPaused) await untilBackends(from, "usename = 'app'", 0);
         const count = await writesOn(from, "bench");
         if (isPaused) await operator.rows("RESUME test");
