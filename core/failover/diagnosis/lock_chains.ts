@@ -1,6 +1,7 @@
 /** Finds and describes the sessions at the head of a server's lock chains. */
 import { printableLine } from "../../base/printable.ts";
 import type { NodeId } from "../../base/state.ts";
+import { literal } from "../../sql/syntax/quoting.ts";
 import type { Advice } from "./diagnosis.ts";
 
 /** A lock that has not been granted. `mode` and `type` are those of pg_locks. */
@@ -132,12 +133,23 @@ export function describeChain(server: string, chain: LockChain): string {
  * The statement that ends the chain. Terminating WAL replay would stop the standby, and terminating
  * a commit that waits for a standby rolls nothing back.
  */
-export function terminateStatement({ pid, session }: LockChain): string | undefined {
+export function terminateStatement(chain: LockChain): string | undefined {
+  const { pid, session } = chain;
   if (pid === PREPARED_TRANSACTION || session?.isRecovery || session?.awaitsStandby)
     return undefined;
-  if (session?.isSynchronous === false) return `SELECT pg_terminate_backend(${pid});`;
+  const conditions = [`pid = ${pid}`, stillBlocksSql(chain)];
   // The commit may begin before the operator acts. `state` is null if the wait event is hidden.
-  return `SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE pid = ${pid} AND state IS NOT NULL AND wait_event IS DISTINCT FROM 'SyncRep';`;
+  if (session?.isSynchronous !== false)
+    conditions.push("state IS NOT NULL AND wait_event IS DISTINCT FROM 'SyncRep'");
+  return `SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE ${conditions.join(" AND ")};`;
+}
+
+/** By the time the operator acts, a pooled process may serve another client. */
+function stillBlocksSql({ session, lock }: LockChain): string {
+  // An advisory lock may outlast the transaction.
+  return session?.transaction && lock.type !== "advisory"
+    ? `pid IN (SELECT pid FROM pg_locks WHERE virtualxid = ${literal(session.transaction)} AND granted)`
+    : "pid IN (SELECT unnest(pg_blocking_pids(pid)) FROM pg_locks WHERE NOT granted)";
 }
 
 /** What to do if there is no `terminateStatement`, and what is not visible. */

@@ -102,7 +102,9 @@ test("doctor names the head of a lock chain instead of the pool size", async () 
       `${head}, idle in transaction, transaction started \\d+ s ago\\), which blocks AccessExclusiveLock on public.orders`,
     ),
   );
-  expect(privileged).toContain(`SELECT pg_terminate_backend(${pid});`);
+  expect(privileged).toContain(
+    `pg_terminate_backend(pid) FROM pg_stat_activity WHERE pid = ${pid} `,
+  );
   expect(privileged).not.toContain("too small");
   expect(await check("monitor")).toMatch(
     new RegExp(`${head}\\).*visible only to its own role`, "s"),

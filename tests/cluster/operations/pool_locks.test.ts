@@ -77,7 +77,7 @@ test("with workers and a full pool, the head is logged once and shown to authori
   const { pid } = await block("LOCK orders");
   const pending = readers.map((each) => each.rows("TABLE orders"));
 
-  const terminate = `SELECT pg_terminate_backend(${pid});`;
+  const terminate = expect.stringContaining(`WHERE pid = ${pid} `);
   const visible = { pid, lock: "AccessShareLock on public.orders", database: "test", terminate };
   const all = { ...visible, application_name: "<b>migration</b>", state: "idle in transaction" };
   const [row] = await untilChain(monitor);
@@ -90,9 +90,28 @@ test("with workers and a full pool, the head is logged once and shown to authori
   await pgpool.logged(/HINT: .*pg_terminate_backend/);
   expect(pgpool.log().match(/behind process \d+/g)).toEqual([`behind process ${pid}`]);
 
-  await primary.sql(terminate);
+  await primary.sql(row?.["terminate"] ?? "");
   await Promise.all(pending);
   await eventually(async () => (await locksOf(monitor)).length === 0);
+});
+
+test("the statement ends the holder of a session-level lock only while it blocks", async () => {
+  await using scope = new Scope();
+  const { login, block } = await start(scope, {});
+  const admin = await login("monitor", "pgbouncer");
+  const { head } = await block("SELECT pg_advisory_lock(1); COMMIT");
+  const waiter = await login("app");
+  const wait = () => waiter.rows("SELECT pg_advisory_xact_lock(1)");
+  const first = wait();
+  const terminate = (await untilChain(admin))[0]?.["terminate"] ?? "";
+  await head.rows("SELECT pg_advisory_unlock(1)");
+  await first;
+  expect(await primary.sql(terminate)).toEqual([]);
+
+  await head.rows("SELECT pg_advisory_lock(1)");
+  const second = wait();
+  await eventually(async () => (await primary.sql(terminate)).length === 1);
+  await second;
 });
 
 test("a user without privileges finds the head, and says what it cannot see", async () => {
@@ -130,7 +149,7 @@ test("on a standby, WAL replay is named only if the lock has no holder on the pr
     standby.value("SELECT 1 FROM pg_locks WHERE mode = 'AccessExclusiveLock'"),
   );
   const pending = reader.rows("TABLE orders");
-  const terminate = `SELECT pg_terminate_backend(${pid});`;
+  const terminate = expect.stringContaining(`WHERE pid = ${pid} `);
   expect(await untilChain(monitor)).toMatchObject([{ node_id: "0", pid, waiting: "1", terminate }]);
   const pendingOnPrimary = primary.sql("TABLE orders");
   const merged = await eventually(
@@ -166,17 +185,22 @@ browserTest("the dashboard shows the chain until it ends", async () => {
   await browser.until(`document.querySelector("#locks td") !== null`);
   expect(await browser.text("#locks")).toMatch(
     new RegExp(
-      `a row lock on public.orders.*<b>migration</b>.*pg_terminate_backend\\(${pid}\\)`,
+      `a row lock on public.orders.*<b>migration</b>.*pg_terminate_backend.* pid = ${pid} `,
       "s",
     ),
   );
   await browser.value(`document.querySelector("#locks button").click()`);
-  expect(await browser.text("#dialog")).toContain(`SELECT pg_terminate_backend(${pid});`);
+  const terminate = String(await browser.text("#dialog dd:last-child"));
+  expect(terminate).toMatch(/^SELECT pg_terminate_backend/);
   const headers = { authorization: `Basic ${btoa("admin:secret")}` };
   const response = await fetch(`http://127.0.0.1:${port}/api/overview`, { headers });
   expect(overviewSchema.parse(await response.json()).locks).toMatchObject([{ pid: Number(pid) }]);
   await head.rows("COMMIT");
   await pending;
+  // The dialog is still open, and the process runs another transaction.
+  await head.rows("BEGIN; UPDATE orders SET i = 1");
+  expect(await primary.sql(terminate)).toEqual([]);
+  await head.rows("COMMIT");
   await browser.until(`document.querySelector("#locks-section").hidden`);
   await browser.close();
 });
