@@ -45,9 +45,9 @@ export function detectPrimaryChange(input: PrimaryChangeInput): PrimaryChange | 
   return isSuperseded ? { primary: found, deposed: current } : undefined;
 }
 
-/** A node that an operator detached may have been promoted on purpose, as a separate copy. */
+/** A second primary is reported whoever detached it, and also if it was down before startup. */
 export const isWatched = (node: BackendNode, { primary, lineage }: ClusterState): boolean =>
-  primary !== undefined && lineage !== undefined && node.status === "down" && !node.isRetired;
+  primary !== undefined && lineage !== undefined && node.status === "down";
 
 /** Empty unless the server responded as a primary. */
 export type PrimaryProbe = {
@@ -74,6 +74,8 @@ export function detachedNodeAction(
 ): "attach" | "warn" | undefined {
   const node = state.nodes[id];
   if (!node || !isWatched(node, state) || !supersedes(lineage, state.lineage)) return undefined;
+  // An operator may have detached and promoted it on purpose, as a separate copy.
+  if (node.isRetired) return undefined;
   const isPrimaryFixed =
     detach_false_primary ||
     backends.some((backend) => backend.id === state.primary && backend.flag.alwaysPrimary);

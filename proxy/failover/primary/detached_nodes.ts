@@ -1,4 +1,4 @@
-/** Watches failed nodes for a promotion while the old primary is still in use. */
+/** Watches detached nodes for a second primary. */
 
 import type { Log } from "../../../core/base/ports.ts";
 import type { ClusterState, NodeId } from "../../../core/base/state.ts";
