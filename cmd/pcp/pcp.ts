@@ -115,7 +115,7 @@ function consoleProgram(
   const { option } = subject;
   const flags: Flags =
     option === "client"
-      ? { client: { short: "P", arg: "PID", brief: "client ID (pool_pid in SHOW output)" } }
+      ? { client: { short: "P", arg: "ID", brief: "client ID, from SHOW CLIENTS in the console" } }
       : { database: { short: "D", arg: "NAME", brief: "only this database" } };
   const request = (args: Args): PcpRequest => ({
     kind: "console",

@@ -293,7 +293,7 @@ class Worker {
       signalClient: (address, role, signal) =>
         engine.clients.signals.signalClient(address, role, signal),
       pauseBlockers: (database) => [...pauseBlockers(engine, database)],
-      killClient: (pid) => engine.clients.kill(pid),
+      killClient: (id) => engine.clients.kill(id),
       activity: () => activityCounters(engine),
       report: (detail) => reportOf(engine, detail),
       statements: () => adminView(engine).statements(),

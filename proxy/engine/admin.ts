@@ -198,6 +198,7 @@ function poolOf(
     minorVersion: identity.minor,
     useCount: set.useCount,
     connected: holder !== undefined,
+    clientId: holder?.source.id,
     applicationName:
       client?.source.changedApplicationName ?? holder?.request?.applicationName ?? "",
     clientActivityAt: wallTime(engine, client?.idle.lastReceivedAt ?? holder?.startedAt ?? 0),

@@ -85,8 +85,8 @@ export interface ClientService {
   act(action: DatabaseAction, database: string | undefined, signal: AbortSignal): Promise<void>;
   /** Describes what a pending PAUSE waits for. Never rejects. */
   pauseBlockers(database: string | undefined): Promise<readonly string[]>;
-  /** Terminates the client with this pid. False if not found. */
-  killClient(pid: number): Promise<boolean>;
+  /** Terminates the client with this ID. False if not found. */
+  killClient(id: number): Promise<boolean>;
 
   /** Rejects clients that are waiting for a slot. */
   rejectWaiting(): void;
@@ -134,7 +134,7 @@ export const serviceOf = (engine: Engine, raw?: RawSockets): ClientService => ({
   setBlocks: async (blocks) => engine.setBlocks(blocks),
   act: (action, database, signal) => executeDatabaseAction(engine, action, database, signal),
   pauseBlockers: async (database) => [...pauseBlockers(engine, database)],
-  killClient: async (pid) => engine.clients.kill(pid),
+  killClient: async (id) => engine.clients.kill(id),
   rejectWaiting: () => engine.clients.rejectWaiting(),
   terminateAll: () => engine.terminateAll(),
   untilEmpty: () => engine.untilEmpty(),

@@ -171,7 +171,8 @@ export class Clients {
     login.sharesConnections = true;
     this.#sharingCount++;
     slots.unreserve(login);
-    login.source.pid = slots.newVirtualPid();
+    login.source.id = slots.newVirtualPid();
+    login.source.pid = login.source.id;
   }
 
   /** Donates one max_client_conn slot to another engine. False if all are in use. */
@@ -385,11 +386,10 @@ export class Clients {
     return this.#pausedAt < before && areHeldIndefinitely(holders, before);
   }
 
-  /** Terminates the client with this pid in SHOW pool_processes. False if not found. */
-  kill(pid: number): boolean {
-    const client = [...this.#logins, ...this.#inSession].find(
-      (each) => each.source.pid === pid && hasOwnPid(each),
-    );
+  /** Terminates the client with this `id` in SHOW CLIENTS. False if not found. */
+  kill(id: number): boolean {
+    if (id === 0) return false;
+    const client = [...this.#logins, ...this.#inSession].find(({ source }) => source.id === id);
     client?.terminate(adminShutdown());
     return client !== undefined;
   }
@@ -410,12 +410,6 @@ export class Clients {
     setTimeout(abandonLogins, LOGIN_SHUTDOWN_TIMEOUT_MS).unref();
   }
 }
-
-/** Other logins have only the pid of a slot that they may not get. */
-const hasOwnPid = (client: ClientLogin | Client): boolean =>
-  client.slot !== undefined ||
-  client.sharesConnections ||
-  (client instanceof ClientLogin && client.isOperator);
 
 /** Bounds the wait for logins at shutdown, since LDAP, PAM and DNS calls cannot be interrupted. */
 const LOGIN_SHUTDOWN_TIMEOUT_MS = 1000;

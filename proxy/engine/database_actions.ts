@@ -21,7 +21,7 @@ export function* pauseBlockers(engine: Engine, database: string | undefined): Ge
     const state = session.ended ? "disconnected" : client.activity.toLowerCase();
     const names = `user "${request.client.user}", database "${request.pool.name}"`;
     yield printableLine(
-      `client ${source.pid} (${names}, application "${source.applicationName}"): ${state}`,
+      `client ${source.id} (${names}, application "${source.applicationName}"): ${state}`,
     );
   }
   // The server may still commit the statement of a client that has disconnected.

@@ -204,7 +204,7 @@ export class Engine implements ProcessServices {
         share: options.among?.part,
         peerId: config.peer_id,
         inUse: () =>
-          [...this.clients.loggingIn, ...this.clients.inSession].map(({ source }) => source.pid),
+          [...this.clients.loggingIn, ...this.clients.inSession].map(({ source }) => source.id),
       },
       onWait: () => this.others?.loadChanged(),
       ignoresBlock: (client) => client instanceof ClientLogin && !client.cluster.isBlocked,

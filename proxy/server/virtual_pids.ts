@@ -1,4 +1,4 @@
-/** The process IDs that clients of shared pools get at login, since their server process varies. */
+/** Client IDs. Clients of shared pools also get theirs as a process ID, since their server process varies. */
 import { randomInt } from "node:crypto";
 import type { WorkerShare } from "../../core/config/workers.ts";
 

@@ -79,7 +79,7 @@ export interface WorkerApi extends ClientDirectory {
   release(id: number): void;
   act(action: DatabaseAction, database: string | undefined, signal: AbortSignal): Promise<void>;
   pauseBlockers(database: string | undefined): readonly string[];
-  killClient(pid: number): boolean;
+  killClient(id: number): boolean;
   report(detail: ReportDetail): WorkerReport;
   activity(): ActivityCounters;
   statements(): readonly StatementView[];

@@ -547,8 +547,8 @@ export class Workers implements ClientService {
     return (await Promise.all(all)).flat();
   }
 
-  async killClient(pid: number): Promise<boolean> {
-    return await isAnyTrue(this.#serving.map(({ calls }) => calls.call("killClient", [pid])));
+  async killClient(id: number): Promise<boolean> {
+    return await isAnyTrue(this.#serving.map(({ calls }) => calls.call("killClient", [id])));
   }
 
   // ---------------------------------------------------------------- shutdown

@@ -3,8 +3,10 @@
 import type { AdminView, LoginView, ProcessView, ServerProcessView } from "./view.ts";
 
 export type Client = LoginView & {
-  /** The client's pool_pid in SHOW pool_processes or SHOW pool_clients. */
+  /** The client ID. Unlike the pid of a client slot, it does not pass to the next client. */
   readonly pid: number;
+  /** The pool_pid of its client slot, if it has one. */
+  readonly slotPid?: number;
   readonly database: string;
   readonly user: string;
   readonly lastActivityAt: number;
@@ -28,13 +30,14 @@ export const clientsOf = (view: AdminView): readonly Client[] => [
   ...view.pooledClients(),
 ];
 
-function clientsInSlot({ pid, status, pools }: ProcessView): readonly Client[] {
+function clientsInSlot({ pid: slotPid, status, pools }: ProcessView): readonly Client[] {
   const pool = pools.find((each) => each?.connected === true);
   if (pool === undefined) return [];
   const { backends } = pool;
   return [
     {
-      pid,
+      pid: pool.clientId ?? 0,
+      slotPid,
       database: pool.database,
       user: pool.user,
       applicationName: pool.applicationName,

@@ -127,6 +127,7 @@ const redactPool = (pool: PoolView): PoolView => ({
   minorVersion: pool.minorVersion,
   useCount: pool.useCount,
   connected: pool.connected,
+  clientId: pool.clientId,
   loadBalanceNode: pool.loadBalanceNode,
   applicationName: pool.applicationName,
   clientActivityAt: pool.clientActivityAt,

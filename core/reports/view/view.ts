@@ -291,6 +291,7 @@ export type PoolView = {
   /** The number of sessions that have used it. */
   readonly useCount: number;
   readonly connected: boolean;
+  readonly clientId?: number | undefined;
   readonly loadBalanceNode: NodeId | undefined;
   readonly applicationName: string;
   /** When the client last sent something; 0 without a client. */

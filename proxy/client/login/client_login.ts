@@ -243,8 +243,8 @@ export class ClientLogin implements ConnHandler {
     if (isConsole) {
       await this.#awaitLoginDelay(startup);
       this.isOperator = true;
-      // Another client may take the reserved slot and its pid, which KILL_CLIENT would then match.
-      this.source.pid = engine.process.slots.newVirtualPid();
+      this.source.id = engine.process.slots.newVirtualPid();
+      this.source.pid = this.source.id;
       const onActivity = () => {
         this.consoleActivityAt = engine.clock();
       };
@@ -607,6 +607,7 @@ export class ClientLogin implements ConnHandler {
   #assignSlot(slot: Slot, waitedMs: number): void {
     this.slot = slot;
     this.source.pid = slot.pid;
+    this.source.id = this.#engine.process.slots.newVirtualPid();
     this.#waitedMs = Math.max(0, waitedMs);
     this.#engine.meters.waits.add(this.#waitedMs / 1000);
     this.#engine.process.clients.onSlotAcquired(slot, this);

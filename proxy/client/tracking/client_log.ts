@@ -14,7 +14,10 @@ export class ClientSource implements LogSource, LogOwner {
   applicationName = NO_NAME;
   /** Undefined until the session changes its application_name. */
   changedApplicationName: string | undefined;
+  /** In a client slot, this is the slot's pid, which later clients get too. */
   pid: number;
+  /** Identifies this client alone. 0 until it has a slot, or needs none. */
+  id = 0;
   user: string | undefined;
   database: string | undefined;
   sessionLogSettings: LogSettings | undefined;

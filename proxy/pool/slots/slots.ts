@@ -183,7 +183,7 @@ export class Slots {
     return slot.pid;
   }
 
-  /** For clients that never need a slot. */
+  /** A client ID. It is also the pid of a client that needs no slot. */
   newVirtualPid(): number {
     return this.#virtualPids.next();
   }

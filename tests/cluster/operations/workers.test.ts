@@ -104,6 +104,33 @@ describe("workers = 2", () => {
     }),
   );
 
+  workersTest("KILL_CLIENT does not reach a later client of the same slot", () =>
+    withWorkers({ num_init_children: 2 }, async (pgpool) => {
+      const console = await RawClient.login(pgpool.tcp, operator);
+      const ids = async () =>
+        (await console.rows("SHOW CLIENTS")).flatMap(({ id, database }) =>
+          database === "test" ? (id ?? []) : [],
+        );
+      const earlier = await enter(pgpool, 2);
+      const stale = await ids();
+      const slots = (await earlier[0]?.rows("SHOW pool_processes")) ?? [];
+      await leave(earlier);
+      const later = await enter(pgpool, 2);
+      expect([stale.length, slots.length]).toEqual([2, 2]);
+      for (const id of stale) {
+        await expect(console.rows(`KILL_CLIENT ${id}`)).rejects.toThrow("does not exist");
+        expect((await pgpool.pcp(["kill_client", id])).stderr).toContain("may have disconnected");
+      }
+      for (const { pool_pid } of slots)
+        expect((await pgpool.pcp(["kill_client", `${pool_pid}`])).stderr).toContain("SHOW CLIENTS");
+      expect(await aliveOf(later)).toEqual([true, true]);
+
+      for (const id of await ids()) await console.rows(`KILL_CLIENT ${id}`);
+      for (const client of later) await client.closed();
+      await console.terminate();
+    }),
+  );
+
   workersTest("a client is not rejected while the other worker may free a slot", () =>
     withWorkers({ num_init_children: 2 }, async (pgpool, server) => {
       server.script = {
