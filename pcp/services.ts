@@ -2,6 +2,7 @@
 
 import type { StopMode } from "../core/base/ports.ts";
 import type { BackendNode, NodeId } from "../core/base/state.ts";
+import type { NodeRecovery } from "../core/failover/recovery/recovery_progress.ts";
 import type { PromoteOptions } from "../core/failover/transitions/control.ts";
 import type { PcpScope } from "../core/pcp/request.ts";
 import type { DatabaseAction, PeerCommand } from "../core/reports/console/command.ts";
@@ -48,6 +49,8 @@ export interface PcpServices {
   readonly blocks: StatementBlockCommands;
   /** Oldest first. */
   events(): readonly ClusterEvent[];
+  /** The online recovery that this pgpool is running. */
+  recovery(): NodeRecovery | undefined;
   changes(): ClusterChanges;
   /** Also knows the nodes that were detached before a restart. */
   isDetachedByOperator(node: BackendNode): boolean;
@@ -82,8 +85,8 @@ export interface PcpServices {
   onPeers(command: PeerCommand, signal: AbortSignal): Promise<void>;
   /** Rejects unless a reload during a pause would leave writes on the server `to`. */
   checkMove(from: string, to: string): Promise<void>;
-  /** Terminates the session with this pid in SHOW pool_processes. */
-  killClient(pid: number): Promise<void>;
+  /** Terminates the client with this `id` in SHOW CLIENTS. */
+  killClient(id: number): Promise<void>;
   /**
    * Console data that is not in `view`. `withHosts` resolves the servers' host names, which may be
    * slow.

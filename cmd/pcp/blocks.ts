@@ -4,6 +4,7 @@ import { printableLine } from "../../core/base/printable.ts";
 import type { PcpReply } from "../../core/pcp/reply.ts";
 import type { PcpRequest } from "../../core/pcp/request.ts";
 import {
+  type BlockOptions,
   blockCommandText,
   blockTable,
   type StatementBlock,
@@ -32,11 +33,7 @@ import { reportFailure } from "./pcp.ts";
 const CELL_LENGTH_MAX = 80;
 const QUERY_ID_NOTE = "QUERY_ID is shown by pgpool pcp statements and SHOW pool_holders.\n";
 
-type Values = ConnectionValues & {
-  readonly json?: true;
-  readonly duration?: string;
-  readonly force?: true;
-};
+type Values = ConnectionValues & BlockOptions & { readonly json?: true };
 
 type Program = {
   readonly name: string;
@@ -102,11 +99,12 @@ export const blockCommands = {
     flags: {
       duration: { arg: "TIME", brief: "lift the block after this time, such as 30s, 10min or 2h" },
       force: { brief: "accept an unknown ID, or one shared by unrelated statements" },
+      shorten: { brief: "allow an existing block to end earlier" },
     },
     takesId: true,
-    request: (queryId, { duration, force }) => ({
+    request: (queryId, values) => ({
       kind: "console",
-      argument: blockCommandText(queryId, duration, force),
+      argument: blockCommandText(queryId, values),
     }),
   }),
   unblock_statement: commandOf({

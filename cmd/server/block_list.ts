@@ -55,7 +55,6 @@ export class BlockList {
     await this.#save(blocks);
   }
 
-  /** Blocking a statement again replaces its duration. */
   async block(request: BlockRequest): Promise<void> {
     const { statements, holders, requireNewest } = this.#deps;
     const { queryId } = request;

@@ -8,6 +8,7 @@ import type { Log, ProcessControl } from "../../core/base/ports.ts";
 import type { ClusterState, NodeId } from "../../core/base/state.ts";
 import { clampDelay } from "../../core/base/timer.ts";
 import type { Config } from "../../core/config/schema.ts";
+import { formatProgress } from "../../core/failover/recovery/recovery_progress.ts";
 import {
   ADMIN_WAIT_MS,
   type AdminResult,
@@ -26,6 +27,7 @@ import type { CurrentControlPlane } from "../../proxy/failover/current_control_p
 import { probeNode } from "../../proxy/failover/health/probes.ts";
 import type { OnlineRecovery } from "../../proxy/failover/recovery.ts";
 import { classifyFailure, type ProbeDeps } from "../../proxy/server/connection.ts";
+import { isVirtualPid } from "../../proxy/server/virtual_pids.ts";
 import { resolveHost } from "../../proxy/transport/address.ts";
 import type { Transport } from "../../proxy/transport/conn.ts";
 import { openListeners } from "../../proxy/transport/listener.ts";
@@ -176,10 +178,14 @@ export function createPcpServices(deps: PcpServiceDeps): PcpServices {
     },
     blocks: deps.blocks,
     events: () => {
-      const { event } = recovery;
-      const past = [...history.events, ...deps.blocks.events].sort((a, b) => a.at - b.at);
-      return event === undefined ? past : [...past, { at: Date.now(), ...event }];
+      const { progress, failures } = recovery;
+      const past = [...history.events, ...deps.blocks.events, ...failures].sort(
+        (a, b) => a.at - b.at,
+      );
+      if (progress === undefined) return past;
+      return [...past, { at: Date.now(), node: progress.node, text: formatProgress(progress) }];
     },
+    recovery: () => recovery.progress,
     activity: () => activity.samples,
     changes: () => history.changes,
     isDetachedByOperator: deps.isDetachedByOperator,
@@ -222,8 +228,13 @@ export function createPcpServices(deps: PcpServiceDeps): PcpServices {
     },
     onPeers: deps.onPeers,
     checkMove: deps.checkMove,
-    killClient: async (pid) => {
-      if (!(await clients.killClient(pid))) throw new ConsoleError(`client ${pid} does not exist`);
+    killClient: async (id) => {
+      if (await clients.killClient(id)) return;
+      throw new ConsoleError(`client ${id} does not exist`, {
+        detail: isVirtualPid(id)
+          ? "It may have disconnected."
+          : "Use the id from SHOW CLIENTS. The pool_pid of a client slot does not identify a client.",
+      });
     },
     consoleInfo: ({ withHosts }) => consoleInfo(withHosts ? cluster.state.nodes : []),
     watchdogInfo: async (id) => {

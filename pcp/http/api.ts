@@ -21,6 +21,7 @@ import { type PcpReply, ReplyReader } from "../../core/pcp/reply.ts";
 import { statementReport, statementsQuery } from "../../core/reports/view/statement_report.ts";
 import { executePcpCommand, type PcpCommand, requireRunning } from "../commands.ts";
 import type { PcpServices } from "../services.ts";
+import { requireExpected } from "./expected_node.ts";
 import { overviewOf, sessionsOf } from "./overview.ts";
 import {
   type Action,
@@ -31,6 +32,7 @@ import {
   type GetEndpoint,
   getEndpoints,
   type History,
+  nodeInput,
   sessionsQuery,
 } from "./schema.ts";
 import { securityHeaders } from "./text_response.ts";
@@ -126,11 +128,20 @@ async function handlePost(
   if (!Object.hasOwn(actions, name)) return notFound(name);
   const action = actions[name as keyof typeof actions] as Action;
   const body = await bodyOf(request);
-  const command = action.request(action.input.parse(body)) as PcpCommand;
+  const input = action.input.parse(body);
+  const command = action.request(input) as PcpCommand;
   if (name === "attach_node") {
     const { node_id, force } = attachInput.parse(body);
     if (!force) await requireRunning(services, node_id);
   }
+  const target = nodeInput.loose().safeParse(input).data;
+  if (target?.expected !== undefined)
+    requireExpected(
+      services.view().cluster,
+      target.node_id,
+      target.expected,
+      name === "detach_node",
+    );
   if (name === "promote_node") {
     const response = await responseTo(command, services);
     return json(promotionJson(response, command.kind === "switchover_dry_run"));

@@ -24,8 +24,12 @@ export async function overviewOf(services: PcpServices, now: number): Promise<Ov
     services.isDetachedByOperator,
     watchdog?.quorum,
   );
+  const recovery = services.recovery();
   return {
     ...summary,
+    recovery: recovery
+      ? { node_id: recovery.node, step: recovery.step, share: recovery.share ?? null }
+      : null,
     verdict: verdictOf(findings),
     findings: findings.map((finding) => {
       const { kind, node, message } = finding;
@@ -81,7 +85,8 @@ export function sessionsOf(
   const matchesClient = (client: Client): boolean => {
     const { pid, database, user, applicationName, host, status, statements } = client;
     const reason = client.pinReason ?? client.shareReason ?? "";
-    const texts = [String(pid), database, user, applicationName, host, status, reason];
+    const ids = `${pid} ${client.slotPid ?? ""}`;
+    const texts = [ids, database, user, applicationName, host, status, reason];
     // Redaction is slow, so apply it only to statements that match.
     return (
       texts.some(matches) ||

@@ -12,7 +12,7 @@ import {
   unblockCommandText,
 } from "../../core/reports/console/statement_blocks.ts";
 import { statementsQuery, statementsSchema } from "../../core/reports/view/statement_report.ts";
-import { summarySchema, time } from "../../core/reports/view/summary_schema.ts";
+import { nodeSchema, summarySchema, time } from "../../core/reports/view/summary_schema.ts";
 
 export type {
   StatementRow,
@@ -23,7 +23,19 @@ export type { NodeSummary, PoolSummary } from "../../core/reports/view/summary_s
 
 const nodeId = z.int().min(0).max(127).describe("node ID");
 const database = z.string().min(1);
-const nodeInput = z.strictObject({ node_id: nodeId });
+const expectedNode = z
+  .strictObject({
+    hostname: z.string(),
+    port: z.int(),
+    role: nodeSchema.shape.role,
+    primary: nodeId.nullable().describe("the node ID of the primary, or null"),
+  })
+  .partial();
+export type ExpectedNode = z.infer<typeof expectedNode>;
+export const nodeInput = z.strictObject({
+  node_id: nodeId,
+  expected: expectedNode.optional().describe("fail unless /api/overview still has these values"),
+});
 const optionalDatabaseInput = z.strictObject({
   database: database.optional().describe("all if omitted"),
 });
@@ -119,7 +131,7 @@ export const actions = {
   detach_node: action(
     "detach a node",
     nodeInput.extend({ gracefully }),
-    ({ node_id, ...options }) => ({ kind: "detach_node", argument: String(node_id), ...options }),
+    ({ node_id, gracefully }) => ({ kind: "detach_node", argument: String(node_id), gracefully }),
   ),
   promote_node: action(
     "mark a node as the primary, or switch over to it",
@@ -143,7 +155,7 @@ export const actions = {
         ({ dry_run, switchover, force }) => !dry_run || (switchover && !force),
         "dry_run requires switchover, and cannot be used with force",
       ),
-    ({ node_id, dry_run, ...options }) =>
+    ({ node_id, dry_run, expected: _, ...options }) =>
       dry_run
         ? { kind: "switchover_dry_run", argument: String(node_id) }
         : { kind: "promote_node", argument: String(node_id), ...options },
@@ -174,10 +186,11 @@ export const actions = {
         .boolean()
         .default(false)
         .describe("accept an unknown ID, or one shared by unrelated statements"),
+      shorten: z.boolean().default(false).describe("allow an existing block to end earlier"),
     }),
-    ({ query_id, duration, force }) => ({
+    ({ query_id, ...options }) => ({
       kind: "console",
-      argument: blockCommandText(query_id, duration, force),
+      argument: blockCommandText(query_id, options),
     }),
   ),
   unblock_statement: action("lift the block of a statement", statementInput, ({ query_id }) => ({
@@ -204,7 +217,7 @@ export const actions = {
   ),
   kill_client: action(
     "disconnect a client",
-    z.strictObject({ client: z.int().min(1).describe("client ID (pool_pid)") }),
+    z.strictObject({ client: z.int().min(1).describe("client ID, from /api/sessions") }),
     ({ client }) => ({ kind: "console", argument: `KILL_CLIENT ${client}` }),
   ),
   reconnect: action("close server connections on release", optionalDatabaseInput, (input) =>
@@ -220,7 +233,7 @@ export type ActionInput<N extends ActionName> = z.input<(typeof actions)[N]["inp
 const count = z.number();
 
 const sessionSchema = z.object({
-  client: count.describe("client ID (pool_pid)"),
+  client: count.describe("client ID, which later clients do not reuse"),
   database: z.string(),
   user: z.string(),
   application: z.string(),
@@ -258,6 +271,14 @@ export const overviewSchema = summarySchema.extend({
     .array(z.object({ kind: z.string(), node_id: count.nullable(), verdict, message: z.string() }))
     .readonly()
     .describe("from the periodic checks and the configuration, most severe first"),
+  recovery: z
+    .object({
+      node_id: count,
+      step: z.string(),
+      share: count.nullable().describe("completed part of the step, from 0 to 1; null if unknown"),
+    })
+    .nullable()
+    .describe("the online recovery that this pgpool is running"),
   standalone_servers: z
     .array(z.string())
     .readonly()

@@ -19,10 +19,7 @@ import {
   stageCommand,
   type WalHistory,
 } from "../../core/failover/recovery/recovery.ts";
-import {
-  formatProgress,
-  type RecoveryProgress,
-} from "../../core/failover/recovery/recovery_progress.ts";
+import type { NodeRecovery } from "../../core/failover/recovery/recovery_progress.ts";
 import { parseLsn } from "../../core/failover/servers/lsn.ts";
 import type {
   ClusterControl,
@@ -64,6 +61,8 @@ const STARTUP_GRACE_MS = 12_000;
 const CONNECT_RETRY_MS = 1000;
 const CONNECT_TIMEOUT_MS = 3000;
 
+const FAILURES_MAX = 20;
+
 const UNDEFINED_FUNCTION = "42883";
 
 /** Scripts and the wait for clients may take long. Older servers lack some of these settings. */
@@ -81,20 +80,25 @@ const backupProgressSql =
 export class OnlineRecovery {
   readonly #options: RecoveryOptions;
   readonly #stop = new AbortController();
-  #running = false;
-  #progress: (RecoveryProgress & { readonly node: NodeId }) | undefined;
+  #progress: NodeRecovery | undefined;
+  #failures: readonly ClusterEvent[] = [];
 
   constructor(options: RecoveryOptions) {
     this.#options = options;
   }
 
   get isRunning(): boolean {
-    return this.#running;
+    return this.#progress !== undefined;
   }
 
-  /** The progress for the list of events; undefined when no recovery is running. */
-  get event(): Omit<ClusterEvent, "at"> | undefined {
-    return this.#progress && { node: this.#progress.node, text: formatProgress(this.#progress) };
+  /** Undefined when no recovery is running. */
+  get progress(): NodeRecovery | undefined {
+    return this.#progress;
+  }
+
+  /** Oldest first. The operator who started a recovery may no longer be waiting for its result. */
+  get failures(): readonly ClusterEvent[] {
+    return this.#failures;
   }
 
   #setProgress({ node }: RecoveryPlan, step: string, share?: number): void {
@@ -111,12 +115,12 @@ export class OnlineRecovery {
    * stays down.
    */
   async recover(node: NodeId): Promise<void> {
-    if (this.#running) {
+    if (this.isRunning) {
       const message = "pgpool-II is already processing another recovery request.";
       throw new RecoveryFailed(message, undefined, "FATAL");
     }
     const plan = planRecovery(this.#options.control.state, node);
-    this.#running = true;
+    this.#setProgress(plan, "starting");
     try {
       this.#options.log.write("LOG", `starting recovering node ${node}`, {
         detail: `from node ${plan.source}`,
@@ -125,14 +129,17 @@ export class OnlineRecovery {
       this.#options.log.write("LOG", "recovery done", { detail: `node ${node}` });
       this.#options.onRecovered?.(plan);
     } catch (error) {
-      this.#options.log.write("WARNING", `recovery of node ${node} failed`, {
-        detail: reasonOf(error),
-      });
-      throw error instanceof RecoveryFailed
-        ? error
-        : new RecoveryFailed("process recovery request failed", reasonOf(error));
+      const text = `recovery of node ${node} failed`;
+      this.#options.log.write("WARNING", text, { detail: reasonOf(error) });
+      const failure =
+        error instanceof RecoveryFailed
+          ? error
+          : new RecoveryFailed("process recovery request failed", reasonOf(error));
+      const cause = [failure.message, failure.detail].filter(Boolean).join(": ");
+      const event = { at: Date.now(), node, text, cause };
+      this.#failures = [...this.#failures, event].slice(-FAILURES_MAX);
+      throw failure;
     } finally {
-      this.#running = false;
       this.#progress = undefined;
     }
   }
@@ -237,7 +244,8 @@ export class OnlineRecovery {
         async (connection) => {
           while (!signal.aborted) {
             const [[share] = []] = await queryRows(connection, backupProgressSql);
-            if (share) this.#setProgress(plan, COPYING, Math.min(1, Number(share)));
+            if (share && !signal.aborted)
+              this.#setProgress(plan, COPYING, Math.min(1, Number(share)));
             await sleep(PROGRESS_POLL_MS, signal);
           }
         },

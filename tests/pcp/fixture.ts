@@ -128,6 +128,7 @@ export class Fixture {
       activity: () => [],
       changes: () => ({ lostNodes: 0, primaries: 0 }),
       events: () => [],
+      recovery: () => undefined,
       isDetachedByOperator: ({ isRetired }) => isRetired === true,
       probe: async () => ({ pgStatus: "up", serverRole: "standby" }),
       busyReason: () => undefined,

@@ -3,12 +3,16 @@
  * can draw it.
  */
 
+import type { NodeId } from "../../base/state.ts";
+
 export type RecoveryProgress = {
   /** The current step, such as `copying the data`. */
   readonly step: string;
   /** Completed fraction of the step, from 0 to 1; undefined if unknown. */
   readonly share: number | undefined;
 };
+
+export type NodeRecovery = RecoveryProgress & { readonly node: NodeId };
 
 export function formatProgress({ step, share }: RecoveryProgress): string {
   return `recovery: ${step}${share === undefined ? "" : `, ${Math.floor(share * 100)} %`}`;

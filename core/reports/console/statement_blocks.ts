@@ -35,6 +35,8 @@ export type BlockRequest = {
   readonly durationMs: number | undefined;
   /** Accepts an unknown ID, or one shared by unrelated statements. */
   readonly force: boolean;
+  /** Allows the block to end earlier than the current one. */
+  readonly shorten: boolean;
 };
 
 export type BlockCommand =
@@ -65,7 +67,7 @@ export const QUERY_ID_PATTERN = /^[0-9a-fA-F]{16}$/;
 const VERB_PATTERN = /^\s*(?:un)?block_statement\b/i;
 const VALUE = String.raw`('[^']*'|"(?:[^"]|"")*"|[^\s;'"]+)`;
 const COMMAND_PATTERN = new RegExp(
-  String.raw`^\s*(un)?block_statement\s+${VALUE}(?:\s+for\s+${VALUE})?(\s+force)?\s*(?:;\s*)?$`,
+  String.raw`^\s*(un)?block_statement\s+${VALUE}(?:\s+for\s+${VALUE})?(\s+force)?(\s+shorten)?\s*(?:;\s*)?$`,
   "i",
 );
 const unquoted = (value: string): string => (/^['"]/.test(value) ? value.slice(1, -1) : value);
@@ -76,23 +78,34 @@ const unquoted = (value: string): string => (/^['"]/.test(value) ? value.slice(1
  */
 export function parseBlockCommand(text: string): BlockCommand | undefined {
   if (!VERB_PATTERN.test(text)) return undefined;
-  const [, isUnblock, id, duration, force] = COMMAND_PATTERN.exec(text) ?? [];
-  if (id === undefined || (isUnblock && (duration || force))) {
+  const [, isUnblock, id, duration, force, shorten] = COMMAND_PATTERN.exec(text) ?? [];
+  if (id === undefined || (isUnblock && (duration || force || shorten))) {
     throw new InvalidBlock(`invalid command '${text}'`, {
       detail:
-        "Use BLOCK_STATEMENT <query_id> [FOR <duration>] [FORCE], or UNBLOCK_STATEMENT <query_id>.",
+        "Use BLOCK_STATEMENT <query_id> [FOR <duration>] [FORCE] [SHORTEN], or UNBLOCK_STATEMENT <query_id>.",
     });
   }
   const queryId = parseQueryId(unquoted(id));
   if (isUnblock) return { kind: "unblock_statement", queryId };
   const durationMs = duration === undefined ? undefined : parseDuration(unquoted(duration));
-  return { kind: "block_statement", queryId, durationMs, force: force !== undefined };
+  return { kind: "block_statement", queryId, durationMs, force: !!force, shorten: !!shorten };
 }
 
 const quoted = (value: string): string => `"${value.replaceAll('"', '""')}"`;
 
-export const blockCommandText = (id: string, duration?: string, force = false): string =>
-  `BLOCK_STATEMENT ${quoted(id)}${duration === undefined ? "" : ` FOR ${quoted(duration)}`}${force ? " FORCE" : ""}`;
+export type BlockOptions = {
+  readonly duration?: string | undefined;
+  readonly force?: boolean;
+  readonly shorten?: boolean;
+};
+
+export const blockCommandText = (id: string, { duration, force, shorten }: BlockOptions): string =>
+  [
+    `BLOCK_STATEMENT ${quoted(id)}`,
+    ...(duration === undefined ? [] : [`FOR ${quoted(duration)}`]),
+    ...(force ? ["FORCE"] : []),
+    ...(shorten ? ["SHORTEN"] : []),
+  ].join(" ");
 
 export const unblockCommandText = (id: string): string => `UNBLOCK_STATEMENT ${quoted(id)}`;
 
@@ -158,7 +171,7 @@ export function statementsSharingId(query: string): string | undefined {
  */
 export function newBlock(
   blocks: readonly StatementBlock[],
-  { queryId, durationMs, force }: BlockRequest,
+  { queryId, durationMs, force, shorten }: BlockRequest,
   query: string | undefined,
   now: number,
 ): StatementBlock {
@@ -181,11 +194,21 @@ export function newBlock(
       detail: `It stands for ${shared}. To block them all, use the force option.`,
     });
   }
+  const expires_at = durationMs === undefined ? null : now + durationMs;
+  if (existing && !shorten && (expires_at ?? Infinity) < (existing.expires_at ?? Infinity)) {
+    const end =
+      existing.expires_at === null
+        ? "without a time limit"
+        : `until ${formatTimeWithZone(existing.expires_at)}`;
+    throw new InvalidBlock(`statement ${queryId} is already blocked ${end}`, {
+      detail: "The block is unchanged. To end it earlier, use the shorten option.",
+    });
+  }
   return {
     query_id: queryId,
     query: query === undefined ? (existing?.query ?? null) : truncated(query),
     blocked_at: existing?.blocked_at ?? now,
-    expires_at: durationMs === undefined ? null : now + durationMs,
+    expires_at,
   };
 }
 

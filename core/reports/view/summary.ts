@@ -38,6 +38,7 @@ export function summarize(
   const pooled = current.pooledClients();
   const view = { ...current, processes: () => processes, pooledClients: () => pooled };
   const { cluster, gate } = view;
+  const named = [...new Set(gate.named)];
   const times = view.times();
   const all = [...times.databases.values()];
   const sum = (what: keyof DatabaseTraffic) => all.reduce((total, each) => total + each[what], 0);
@@ -49,7 +50,8 @@ export function summarize(
     port: view.config.port,
     mode: cluster.mode,
     ongoing: cluster.ongoing ?? null,
-    paused: gate.isPaused(undefined) ? ["*"] : gate.named.filter((name) => gate.isPaused(name)),
+    paused: gate.isPaused(undefined) ? ["*"] : named.filter((name) => gate.isPaused(name)),
+    disabled: named.filter((name) => gate.isDisabled(name)),
     nodes: nodesOf(view),
     clients: countsOf(view, now),
     queries: sum("queries"),
@@ -210,7 +212,7 @@ function nodesOf(view: AdminView): readonly NodeSummary[] {
 }
 
 /** Like Pgpool-II, `roleOf` calls every node a standby until a primary is detected. */
-function knownRoleOf(cluster: ClusterState, node: BackendNode): NodeSummary["role"] {
+export function knownRoleOf(cluster: ClusterState, node: BackendNode): NodeSummary["role"] {
   const role = roleOf(cluster, node.id);
   const isAssumed =
     role === "standby" && cluster.primary === undefined && node.serverRole !== "standby";

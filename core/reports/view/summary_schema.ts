@@ -10,7 +10,7 @@ export const time = z.number().describe("milliseconds since the epoch");
 const count = z.number();
 const redacted = z.boolean().describe("whether sources are hidden from the user; false over HTTP");
 
-const nodeSchema = z.object({
+export const nodeSchema = z.object({
   node_id: count,
   hostname: z.string(),
   port: count,
@@ -144,6 +144,11 @@ export const summarySchema = z.object({
   mode: z.string(),
   ongoing: z.string().nullable().describe("operation in progress, such as failover"),
   paused: z.array(z.string()).readonly().describe("databases; `*` is all of them"),
+  disabled: z
+    .array(z.string())
+    .readonly()
+    .default([])
+    .describe("databases that reject new clients"),
   nodes: z.array(nodeSchema).readonly(),
   clients: z.object({
     places: count,

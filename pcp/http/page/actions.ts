@@ -1,9 +1,5 @@
 /** The page's requests to pgpool, and the dialog that confirms each action. */
 
-import {
-  parseProgress,
-  type RecoveryProgress,
-} from "../../../core/failover/recovery/recovery_progress.ts";
 import type {
   ActionInput,
   ActionName,
@@ -98,6 +94,11 @@ export function confirmAction<N extends ActionName>(
   const warningList = h("ul", { class: "warnings", "aria-label": "warnings" });
   const bar = h("progress", { max: "1", "aria-label": "progress" });
   bar.hidden = true;
+  const closeNote = h(
+    "p",
+    { class: "note", hidden: true },
+    "Closing this dialog does not stop the action.",
+  );
   const cancelButton = h("button", { type: "button", click: () => dialog.close() }, "Cancel");
   const confirmButton = h("button", { type: "button", class: "main" }, confirmation.verb);
   confirmButton.addEventListener("click", () => void execute());
@@ -108,6 +109,7 @@ export function confirmAction<N extends ActionName>(
     warningList,
     status,
     bar,
+    closeNote,
     h("div", { class: "bar" }, cancelButton, confirmButton),
   );
   cancelButton.focus();
@@ -116,6 +118,10 @@ export function confirmAction<N extends ActionName>(
 
   function showWarnings(warnings: readonly string[]): void {
     warningList.replaceChildren(...warnings.map((warning) => h("li", {}, warning)));
+  }
+
+  function showError(error: unknown): void {
+    status.replaceChildren(h("span", { class: "alert" }, messageOf(error)));
   }
 
   async function dryRun(): Promise<void> {
@@ -128,7 +134,7 @@ export function confirmAction<N extends ActionName>(
         warnings.length === 0 ? "The dry run found no problems." : "Review the warnings first.";
       confirmButton.disabled = false;
     } catch (error) {
-      status.textContent = messageOf(error);
+      showError(error);
     }
   }
 
@@ -141,42 +147,46 @@ export function confirmAction<N extends ActionName>(
       if (isDone) return;
       const time = duration(Date.now() - startedAt);
       status.textContent = `${progress?.step ?? "Running"} for ${time}…`;
-      bar.hidden = progress?.share === undefined;
+      bar.hidden = typeof progress?.share !== "number";
       bar.value = progress?.share ?? 0;
     };
     void updateProgress();
     const timer = setInterval(() => void updateProgress(), 1000);
-    // Closing the request cancels a pending PAUSE. Node commands continue.
+    // Closing the request cancels a pending PAUSE. Other actions cannot be canceled.
     const closed = new AbortController();
     if (confirmation.action === "pause")
       dialog.addEventListener("close", () => closed.abort(), { once: true });
+    else {
+      cancelButton.textContent = "Close";
+      closeNote.hidden = false;
+    }
     try {
       showWarnings(await post(confirmation.action, confirmation.input, closed.signal));
       status.textContent = "Done.";
       cancelButton.textContent = "Close";
       cancelButton.focus();
     } catch (error) {
-      status.textContent = messageOf(error);
+      showError(error);
       confirmButton.disabled = false;
     } finally {
       isDone = true;
       bar.hidden = true;
+      closeNote.hidden = true;
       clearInterval(timer);
       onDone();
     }
   }
 }
 
-/** The progress of a recovery; undefined for other actions, or when it is unknown. */
-async function progressOf({ action, input }: Confirmation): Promise<RecoveryProgress | undefined> {
-  if (action !== "recovery_node") return undefined;
+/** The progress of a recovery; null for other actions, or when it is unknown. */
+async function progressOf({ action, input }: Confirmation): Promise<Overview["recovery"]> {
+  if (action !== "recovery_node") return null;
   const { node_id: recovered } = input as { readonly node_id: number };
   try {
-    const { events } = await fetchOverview();
-    const last = events.findLast(({ node_id }) => node_id === recovered);
-    return last && parseProgress(last.text);
+    const { recovery } = await fetchOverview();
+    return recovery?.node_id === recovered ? recovery : null;
   } catch {
-    return undefined; // the request of the action reports the error
+    return null; // the request of the action reports the error
   }
 }
 

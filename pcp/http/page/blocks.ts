@@ -22,18 +22,25 @@ const durations = [
 
 /** Returns the function that opens the dialog to block a statement. */
 export function watchBlocks(): BlockDialog {
+  let latest: readonly Block[] = [];
   const refresh = poll(PERIOD_MS, fetchBlocks, ({ blocks }) => {
+    latest = blocks;
     byId("blocks-section").hidden = blocks.length === 0;
     replaceContent(byId("blocks"), table(columnsOf(refresh), blocks));
   });
-  return (statement, onDone) =>
-    confirmBlock(statement, () => {
+  return (statement, onDone) => {
+    const current = latest.find(({ query_id }) => query_id === statement.query_id);
+    confirmBlock(statement, current, () => {
       refresh();
       onDone?.();
     });
+  };
 }
 
 const formatTime = (ms: number): string => new Date(ms).toLocaleString();
+
+const durationOf = ({ expires_at }: Block): string =>
+  expires_at === null ? "without a time limit" : `until ${formatTime(expires_at)}`;
 
 const columnsOf = (refresh: () => void): readonly Column<Block>[] => [
   { title: "Statement", kind: "sql", cell: ({ query }) => h("code", {}, query ?? "(unknown)") },
@@ -54,18 +61,29 @@ const columnsOf = (refresh: () => void): readonly Column<Block>[] => [
   },
 ];
 
-function confirmBlock({ query_id, query }: Parameters<BlockDialog>[0], onDone: () => void): void {
+function confirmBlock(
+  { query_id, query }: Parameters<BlockDialog>[0],
+  current: Block | undefined,
+  onDone: () => void,
+): void {
   const options = durations.map(([label, value]) => h("option", { value }, label));
   const select = h("select", {}, ...options);
+  if (current?.expires_at === null) select.value = "";
+  const shorten = h("input", { type: "checkbox" });
   confirmAction(
     {
       title: "Block this statement?",
       text: "It fails with an error for all users and databases. Running calls continue.",
-      fields: [h("p", {}, h("code", {}, query)), h("p", {}, h("label", {}, "Duration ", select))],
+      fields: [
+        h("p", {}, h("code", {}, query)),
+        h("p", {}, h("label", {}, "Duration ", select)),
+        ...(current ? [h("p", {}, h("label", {}, shorten, " Shorten the current block"))] : []),
+      ],
+      ...(current && { warning: `It is already blocked ${durationOf(current)}.` }),
       verb: "Block",
       action: "block_statement",
       get input() {
-        return select.value === "" ? { query_id } : { query_id, duration: select.value };
+        return { query_id, duration: select.value || undefined, shorten: shorten.checked };
       },
     },
     onDone,

@@ -103,6 +103,7 @@ const statusClasses: { readonly [status: string]: string } = {
   down: "bad",
   unreachable: "bad",
   quarantine: "warn",
+  recovering: "warn",
   unused: "",
 };
 
@@ -122,7 +123,7 @@ export const roleText = ({ role, available }: NodeSummary): string =>
 
 function nodeBox(
   node: NodeSummary,
-  { findings }: Overview,
+  { findings, recovery }: Overview,
   position: Point,
   rates: ReadonlyMap<number, number>,
   maxRate: number,
@@ -130,7 +131,7 @@ function nodeBox(
 ): SVGElement {
   const { node_id, hostname, port } = node;
   const role = roleText(node);
-  const status = statusText(node);
+  const status = recovery?.node_id === node_id ? "recovering" : statusText(node);
   const rate = rates.get(node_id) ?? 0;
   const open = (event: Event) => {
     if (event instanceof KeyboardEvent && event.key !== "Enter" && event.key !== " ") return;

@@ -20,13 +20,18 @@ export function renderHeader(overview: Overview): void {
 }
 
 function summaryOf(overview: Overview): readonly Child[] {
-  const { version, port, mode, now, started_at, ongoing, paused, clients } = overview;
+  const { version, port, mode, now, started_at, ongoing, recovery, paused, disabled, clients } =
+    overview;
   return [
     verdictBadge(overview),
     primaryOf(overview),
     paused.length > 0
       ? badge("warn", `paused: ${paused.includes("*") ? "all" : paused.join(", ")}`)
       : undefined,
+    disabled.length > 0 ? badge("warn", `disabled: ${disabled.join(", ")}`) : undefined,
+    recovery === null
+      ? undefined
+      : badge("warn", `recovering node ${recovery.node_id}: ${recoveryText(recovery)}`),
     ongoing === null ? undefined : badge("warn", `${ongoing} in progress`),
     note(
       `SQL port ${port} · ${mode.replaceAll("_", " ")} · up ${duration(now - started_at)} · ${version}`,
@@ -36,6 +41,9 @@ function summaryOf(overview: Overview): readonly Child[] {
       : undefined,
   ];
 }
+
+export const recoveryText = ({ step, share }: NonNullable<Overview["recovery"]>): string =>
+  share === null ? step : `${step}, ${Math.floor(100 * share)} %`;
 
 function verdictBadge({ verdict, nodes, standalone_servers: others }: Overview): HTMLElement {
   const used = nodes.filter(({ status }) => status !== "unused");

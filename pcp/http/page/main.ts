@@ -81,13 +81,13 @@ const toolbarButton = <N extends Confirmation["action"]>(
     "button",
     {
       type: "button",
-      "data-key": confirmation.action,
+      "data-key": label,
       click: () => confirmAction(confirmation, refresh),
     },
     label,
   );
 
-function toolbarButtons({ paused }: Overview): readonly HTMLElement[] {
+function toolbarButtons({ paused, disabled }: Overview): readonly HTMLElement[] {
   const pause =
     paused.length > 0
       ? toolbarButton("Resume…", {
@@ -104,7 +104,17 @@ function toolbarButtons({ paused }: Overview): readonly HTMLElement[] {
           action: "pause",
           input: {},
         });
+  const enable = disabled.map((database) =>
+    toolbarButton(`Enable ${database}…`, {
+      title: `Enable database "${database}"?`,
+      text: "It will accept new clients again.",
+      verb: "Enable",
+      action: "enable",
+      input: { database },
+    }),
+  );
   return [
+    ...enable,
     pause,
     toolbarButton("Reload…", {
       title: "Reload the configuration?",

@@ -1,18 +1,21 @@
 /** The dialog with a node's details and actions. */
 
 import type { NodeSummary, Overview } from "../schema.ts";
-import { type Confirmation, confirmAction, showDetails } from "./actions.ts";
+import { type Confirmation, confirmAction, detailList, showDetails } from "./actions.ts";
 import { lagText, roleText } from "./diagram.ts";
 import { h } from "./dom.ts";
+import { recoveryText } from "./header.ts";
 import { formatCount, formatTime } from "./units.ts";
 
 export function showNode(node: NodeSummary, overview: Overview, refresh: () => void): void {
   const { node_id, status, hostname, port } = node;
   const role = roleText(node);
   const findings = overview.findings.filter((finding) => finding.node_id === node_id);
+  const recovery = overview.recovery?.node_id === node_id ? overview.recovery : null;
   const details: readonly (readonly [string, string])[] = [
     ["Address", `${hostname}:${port}`],
     ["State", `${status}, since ${formatTime(node.last_status_change)}`],
+    ...(recovery ? [["Recovery", recoveryText(recovery)] as const] : []),
     ...findings.map(({ message }) => ["Finding", message] as const),
     ["Available", node.available ? "yes" : "no"],
     ["Role", role],
@@ -22,10 +25,16 @@ export function showNode(node: NodeSummary, overview: Overview, refresh: () => v
     ["Connections", `${node.connections}, ${node.connections_in_use} in use`],
     ["Statements", `${formatCount(node.statements)}, ${formatCount(node.errors)} errors`],
   ];
-  const buttons = nodeActions(node, overview).map((confirmation) =>
+  const fields = [
+    detailList([
+      ["Address", `${hostname}:${port}`],
+      ["Role", role],
+    ]),
+  ];
+  const buttons = (recovery ? [] : nodeActions(node, overview)).map((confirmation) =>
     h(
       "button",
-      { type: "button", click: () => confirmAction(confirmation, refresh) },
+      { type: "button", click: () => confirmAction({ ...confirmation, fields }, refresh) },
       `${confirmation.verb}…`,
     ),
   );
@@ -33,14 +42,16 @@ export function showNode(node: NodeSummary, overview: Overview, refresh: () => v
 }
 
 function nodeActions(
-  { node_id, role, status, available }: NodeSummary,
+  { node_id, hostname, port, role, status, available }: NodeSummary,
   { nodes, findings }: Overview,
 ): readonly Confirmation[] {
-  const input = { node_id };
+  const primary = nodes.find((each) => each.role === "primary")?.node_id ?? null;
+  // The cluster may change while the dialog is open.
+  const input = { node_id, expected: { hostname, port, role, primary } };
   const isLive = status === "up" || status === "waiting";
   const recover: Confirmation = {
     title: `Recover node ${node_id}?`,
-    text: "Its data is replaced with a copy of the primary. This can take a long time.",
+    text: "Its data is replaced with a copy of the primary. This can take a long time, and cannot be canceled.",
     verb: "Recover",
     action: "recovery_node",
     input,
@@ -63,7 +74,6 @@ function nodeActions(
     input,
   };
   if ((role !== "standby" && role !== "unknown") || !available) return [detach];
-  const hasPrimary = nodes.some((each) => each.role === "primary");
   const waiting = findings.find(({ kind }) => kind === "not_promoted");
   const promote = {
     title: `Promote node ${node_id}?`,
@@ -73,14 +83,14 @@ function nodeActions(
   const switchover: Confirmation = {
     ...promote,
     text: "Switches over from the current primary to this node. Writes wait, and open transactions may fail.",
-    input: { node_id, switchover: true },
-    dryRunInput: { node_id, switchover: true, dry_run: true },
+    input: { ...input, switchover: true },
+    dryRunInput: { ...input, switchover: true, dry_run: true },
   };
   const force: Confirmation = {
     ...promote,
     text: `There is no primary${waiting ? `, and ${waiting.message}` : ""}. Make sure that the old one is stopped, and not just unreachable.`,
     warning: "This forces the promotion. Commits that this standby has not received are lost.",
-    input: { node_id, force: true },
+    input: { ...input, force: true },
   };
-  return [detach, hasPrimary ? switchover : force];
+  return [detach, primary !== null ? switchover : force];
 }

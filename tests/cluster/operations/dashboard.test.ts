@@ -289,6 +289,39 @@ describe("the dashboard", () => {
     });
   }
 
+  browserTest("Terminate does not hit a later client of the same slot", async () => {
+    const browser = await openDashboard();
+    const occupiedSlots = async (client: RawClient) =>
+      (await client.rows("SHOW pool_processes"))
+        .filter((row) => row["status"] === "Execute command")
+        .map((row) => row["pool_pid"]);
+    await browser.untilText("#sessions", "No clients");
+    const first = await login("test");
+    const slot = await occupiedSlots(first);
+    await browser.click("#sessions button", "Terminate…");
+    await first.terminate();
+    await browser.untilText("#sessions", "No clients");
+    const second = await login("test");
+    expect(await occupiedSlots(second)).toEqual(slot);
+    await browser.click("dialog .main");
+    await browser.untilText("dialog [role=status]", "does not exist: It may have disconnected.");
+    expect(await second.rows("SELECT 1 AS one")).toEqual([{ one: "1" }]);
+    await browser.click("dialog button", "Close");
+    await second.terminate();
+    expect(browser.complaints.splice(0).filter((text) => !text.includes("409"))).toEqual([]);
+  });
+
+  browserTest("shows a disabled database, and enables it", async () => {
+    const browser = await openDashboard();
+    expect(await cluster.pgpool.pcp(["disable", "test"])).toMatchObject({ code: 0, stderr: "" });
+    await browser.untilText("#summary", "disabled: test");
+    await browser.click("#tools button", "Enable test…");
+    await browser.click("dialog .main");
+    await browser.until(`!${contains("#summary", "disabled")}`);
+    await browser.click("dialog button", "Close");
+    await (await login("test")).terminate();
+  });
+
   browserTest("shows the dry run of a switchover before it can be confirmed", async () => {
     const browser = await openDashboard();
     const isDisabled = `document.querySelector("dialog .main").disabled`;

@@ -111,7 +111,7 @@ test("a read that waits on the standby leads to the session on the primary", asy
   await pending;
 });
 
-test("a block without a duration is marked, has an event and survives a restart", async () => {
+test("a block is marked, has an event, is shortened only on request and survives a restart", async () => {
   await using scope = new Scope();
   const { browser, shows, click } = await openDashboard();
   const run = async () => (await login(scope, "test", "UTF8")).rows("SELECT 1 AS harmful");
@@ -127,6 +127,21 @@ test("a block without a duration is marked, has an event and survives a restart"
   await click("dialog .main", "Block");
   await shows("#statements td", "blocked SELECT $1 AS harmful");
   await shows("#events", "is blocked");
+  await browser.press("Escape");
+
+  await shows("#blocks td", "never");
+  await click("#statements td button", "harmful");
+  await click("dialog button", "Block…");
+  await shows("dialog .warnings", "already blocked without a time limit");
+  await browser.value(`document.querySelector("dialog select").value = "10min"`);
+  await click("dialog .main", "Block");
+  await shows("dialog [role=status]", "The block is unchanged");
+  expect((await pgpool.pcp(["blocked_statements", "--json"])).stdout).toContain(
+    '"expires_at":null',
+  );
+  await browser.click("dialog input[type=checkbox]");
+  await click("dialog .main", "Block");
+  await shows("#events", "is blocked until");
   await browser.press("Escape");
 
   await restart();
@@ -173,4 +188,19 @@ test("attaching a stopped server is refused, unless it is forced or sent by PCP"
   expect(forced.status).toBe(200);
   await pgpool.pcp(["detach_node", "1"]);
   expect(await pgpool.pcp(["attach_node", "1"])).toMatchObject({ code: 0, stderr: "" });
+});
+
+test("an action is refused if the node's address changes while its dialog is open", async () => {
+  const { browser, shows, click } = await openDashboard();
+  await browser.press("Escape");
+  await pgpool.pcp(["detach_node", "1"]);
+  await click("[data-key=node-1]", "down");
+  await click("dialog[open] button", "Recover");
+  await shows("dialog dd", `:${standby.port}`);
+  const otherPort = await freePort();
+  pgpool.reload({ backend_port1: otherPort });
+  await shows("[data-key=node-1]", `:${otherPort}`);
+  await click("dialog .main", "Recover");
+  await shows("dialog [role=status]", "the address of node 1 has changed");
+  expect(pgpool.log()).not.toContain("starting recovering");
 });

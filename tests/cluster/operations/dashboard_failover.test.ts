@@ -144,18 +144,48 @@ browserTest("detaching a standby is not a failover", async () => {
   expect(await browser.value(`document.querySelector("#plots .failover")`)).toBeNull();
 });
 
-browserTest("Recover shows its progress and attaches the node", async () => {
+const writeScript = (name: string, text = "") =>
+  writeFileSync(join(first.dataDir, name), `#!/bin/sh\n${text}\n`, { mode: 0o755 });
+
+async function reloadPage(browser: Browser): Promise<void> {
+  await browser.value("void (window.isOld = true)");
+  await browser.send("Page.reload");
+  await browser.until("window.isOld === undefined && document.readyState === 'complete'");
+}
+
+browserTest("a recovery that PCP started is shown, and so is its failure", async () => {
   const browser = await openDashboard();
   await third.stop();
+  const marker = join(first.dataDir, "copying");
+  writeFileSync(marker, "");
+  writeScript("copy", `while [ -e ${marker} ]; do sleep 0.1; done; exit 1`);
+  const pending = pgpool.pcp(["recovery_node", "2"]);
+  await browser.untilText("#summary", "recovering node 2: copying the data");
+  await reloadPage(browser);
+  await browser.untilText("#summary", "recovering node 2: copying the data");
+  await browser.untilText(node(2), "recovering");
+  await browser.click(node(2));
+  expect(await browser.text("dialog .bar")).toBe("Close");
+  await browser.press("Escape");
+  rmSync(marker);
+  await pending;
+  await browser.untilText("#events li", "recovery of node 2 failed");
+  expect(await browser.text("#summary")).not.toContain("recovering");
+});
+
+browserTest("Recover shows its progress, offers no Cancel, and attaches the node", async () => {
+  const browser = await openDashboard();
   // The data is intact, and the test starts the server.
-  for (const name of ["copy", "pgpool_remote_start"])
-    writeFileSync(join(first.dataDir, name), "#!/bin/sh\n", { mode: 0o755 });
+  for (const name of ["copy", "pgpool_remote_start"]) writeScript(name);
   await openAction(browser, 2, "Recover");
   await browser.click("dialog .main");
   await browser.untilText("dialog", "waiting for the server to start");
-  await third.start();
-  await browser.untilText("dialog", "Done.");
+  const text = await browser.value(`document.querySelector("dialog").innerText`);
+  expect(text).toContain("Closing this dialog does not stop");
+  expect(text).not.toContain("Cancel");
   await browser.click("dialog button", "Close");
+  await browser.untilText("#summary", "recovering node 2: waiting for the server to start");
+  await third.start();
   await browser.untilText("#summary .good", "3 servers up");
 });
 
@@ -198,17 +228,27 @@ browserTest("detaching the primary warns of a failover, and Promote ends the out
   expect(await browser.text("#findings")).not.toContain("no standby is promoted: ");
 });
 
-browserTest("a failed node that accepts writes is a split brain", async () => {
-  const browser = await openDashboard();
-  await first.stop();
-  await browser.untilText("#findings", `node 0 (127.0.0.1:${first.port}) is detached in`);
-  rmSync(join(first.dataDir, "standby.signal"), { force: true });
-  await first.start();
-  await expectVerdict(browser, "bad", "split brain");
-  await browser.untilText(`${node(0)}.bad`, "second primary");
-  await first.stop();
-  await browser.until(`!document.querySelector("#findings").textContent.includes("split brain")`);
-});
+browserTest(
+  "a failed node that accepts writes is a split brain, also after a restart",
+  async () => {
+    const browser = await openDashboard();
+    await first.stop();
+    await browser.untilText("#findings", `node 0 (127.0.0.1:${first.port}) is detached in`);
+    rmSync(join(first.dataDir, "standby.signal"), { force: true });
+    await first.start();
+    await expectVerdict(browser, "bad", "split brain");
+    await browser.untilText(`${node(0)}.bad`, "second primary");
+
+    await pgpool.kill();
+    await pgpool.start();
+    await pgpool.untilServing();
+    await reloadPage(browser);
+    await expectVerdict(browser, "bad", "split brain");
+    await browser.untilText(`${node(0)}.bad`, "second primary");
+    await first.stop();
+    await browser.until(`!document.querySelector("#findings").textContent.includes("split brain")`);
+  },
+);
 
 browserTest("a check user who cannot log in from the start is an outage", async () => {
   const browser = await openDashboard();

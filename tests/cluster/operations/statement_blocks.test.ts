@@ -130,12 +130,18 @@ test("the console, PCP and HTTP block, list and unblock in all workers", async (
   await expect(admin.rows(rollback)).rejects.toThrow("cannot be blocked");
 
   await admin.rows(`BLOCK_STATEMENT ${ID}`);
+  await expect(admin.rows(`BLOCK_STATEMENT ${ID} FOR 1s`)).rejects.toThrow("already blocked");
   const [, pids = ""] = await pgpool.logged(/workers serve clients: processes (.*)/);
   for (const pid of pids.split(", ")) process.kill(Number(pid), "SIGKILL");
   for (const index of [0, 1]) await pgpool.logged(new RegExp(`worker ${index} is process`));
   const later = [await connect(scope, pgpool), await connect(scope, pgpool)];
   await expectAll(later, "42501");
-  await api("block_statement", { query_id: ID, duration: "1s" });
+  expect(await pgpool.pcp(["block_statement", ID, "--duration=1h"])).toMatchObject({ code: 1 });
+  expect(await pgpool.pcp(["block_statement", ID, "--duration=1h", "--shorten"])).toMatchObject({
+    code: 0,
+  });
+  expect((await api("block_statement", { query_id: ID, duration: "1s" })).status).toBe(409);
+  await api("block_statement", { query_id: ID, duration: "1s", shorten: true });
   await pgpool.logged(/its block has expired/);
   await eventually(
     () => outcomes(later),

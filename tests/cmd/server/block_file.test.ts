@@ -55,7 +55,7 @@ test.each(["", "{", '{"version":2,"blocks":[]}'])("the file %j causes a warning"
 
 test("a block applies even if it cannot be saved", async () => {
   const list = await start(undefined, join(directory, "missing"));
-  await list.block({ queryId: block.query_id, durationMs: undefined, force: true });
+  await list.block({ queryId: block.query_id, durationMs: undefined, force: true, shorten: false });
   expect(list.all).toHaveLength(1);
   expect(logged).toContain("could not save the blocked statements");
 });

@@ -8,13 +8,16 @@ import {
 } from "../../../../core/reports/console/statement_blocks.ts";
 
 const queryId = "0123456789abcdef";
-const request = { queryId, durationMs: undefined, force: false };
+const request = { queryId, durationMs: undefined, force: false, shorten: false };
 
 test.each([
   [`block_statement ${queryId.toUpperCase()};`, {}],
   [`BLOCK_STATEMENT '${queryId}' FOR '10 min'`, { durationMs: 600_000 }],
   [`BLOCK_STATEMENT ${queryId} FOR 30 FORCE`, { durationMs: 30_000, force: true }],
-  [blockCommandText(queryId, "2h", true), { durationMs: 7_200_000, force: true }],
+  [
+    blockCommandText(queryId, { duration: "2h", force: true, shorten: true }),
+    { durationMs: 7_200_000, force: true, shorten: true },
+  ],
 ])("parses %s", (text, options) => {
   expect(parseBlockCommand(text)).toEqual({ kind: "block_statement", ...request, ...options });
 });
@@ -23,9 +26,9 @@ test.each([
   ["BLOCK_STATEMENT", "invalid command"],
   [`UNBLOCK_STATEMENT ${queryId} FOR 1s`, "invalid command"],
   ["BLOCK_STATEMENT -4711", 'invalid statement ID "-4711"'],
-  [blockCommandText(`${queryId}" FOR "1s`), "invalid statement ID"],
+  [blockCommandText(`${queryId}" FOR "1s`, {}), "invalid statement ID"],
   ...["0", "-1s", "10m", "366d"].map((time) => [
-    blockCommandText(queryId, time),
+    blockCommandText(queryId, { duration: time }),
     "invalid duration",
   ]),
 ])("rejects %s", (text, message) => {
@@ -48,8 +51,20 @@ test("an unknown ID needs force, unless it is already blocked", () => {
   expect(() => newBlock([], request, undefined, 5)).toThrow("is not in the statistics");
   const forced = newBlock([], { ...request, force: true }, undefined, 5);
   expect(forced).toEqual({ query_id: queryId, query: null, blocked_at: 5, expires_at: null });
-  const changed = newBlock([forced], { ...request, durationMs: 1000 }, undefined, 9);
+  const changed = newBlock([forced], { ...request, durationMs: 1000, shorten: true }, undefined, 9);
   expect(changed).toEqual({ ...forced, expires_at: 1009 });
+});
+
+test("a block is extended freely, and shortened only on request", () => {
+  const query = "SELECT a FROM t";
+  const again = (first: number | undefined, durationMs: number | undefined, options = {}) => {
+    const block = newBlock([], { ...request, durationMs: first }, query, 0);
+    return newBlock([block], { ...request, durationMs, ...options }, query, 100).expires_at;
+  };
+  expect([again(1000, 1000), again(1000, undefined)]).toEqual([1100, null]);
+  expect(() => again(undefined, 1000)).toThrow("already blocked without a time limit");
+  expect(() => again(1000, 10, { force: true })).toThrow("already blocked until");
+  expect(again(1000, 10, { shorten: true })).toBe(110);
 });
 
 test("the list is bounded", () => {
