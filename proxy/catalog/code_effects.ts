@@ -98,7 +98,7 @@ export type StateSource = { readonly state: UntrackedState; readonly cause?: Iso
  * A computed function or table may reach any code, but counts only for the user's own settings. Otherwise an installed
  * extension, or a function that seeds test data, would pin its callers with no remedy.
  */
-const isSettingName = ({ reason }: UntrackedState): boolean =>
+export const isSettingName = ({ reason }: UntrackedState): boolean =>
   reason === "computed_setting_name" ||
   reason === "non_ascii_setting_name" ||
   reason === "too_many_settings";

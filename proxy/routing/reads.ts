@@ -97,6 +97,7 @@ function primaryReasonFromSession(
   if (analysis.needsPrimary) return "primary_only";
   if (session.setOnPrimary !== "nothing" || session.hasPendingSettings) return "set_on_primary";
   if (functionEffects(session, view.catalog) === "settings") return "set_on_primary";
+  if (session.inferredState?.affectsReads) return "set_on_primary";
   // A pooled standby connection does not get a SERIALIZABLE default from the startup packet.
   const hasCharacteristics =
     session.status !== "I" || session.mayHaveDefaults || session.usesTransactionPooling;

@@ -121,6 +121,7 @@ export class Session implements HandledSession {
   }
 
   get stateLevel(): SessionStateLevel {
+    if (this.router.inferredState?.hasObjects) return "state";
     return this.ports.leases?.state.stateLevel ?? stateLevelOfFlags(this.#stateFlags);
   }
 

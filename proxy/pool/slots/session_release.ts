@@ -57,7 +57,7 @@ export class SessionRelease {
     const { set, session, config, log, recorder } = this.#client;
     const links = session.currentLinks();
     const used = backendsToReset(set, links);
-    if (used === undefined) return false;
+    if (used === undefined || session.router.inferredState?.survivesReset) return false;
     if (config.log_statement) {
       const { statements } = resetQueriesOf(this.#deps.config, links.some(isInTransaction));
       for (const sql of statements) log.write("LOG", `statement: ${sql}`);

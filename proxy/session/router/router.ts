@@ -11,6 +11,7 @@ import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import { isChained } from "../../../core/sql/analysis/transaction_end.ts";
 import { discardsAll } from "../../../core/sql/syntax/statement.ts";
 import type { TransactionStatus } from "../../../core/wire/backend.ts";
+import { InferredState } from "../../catalog/lookups/inferred_state.ts";
 import type { RelationCache } from "../../catalog/lookups/relcache.ts";
 import type { SessionCatalog } from "../../catalog/lookups/session_catalog.ts";
 import type { StatementParser } from "../../parser/parser.ts";
@@ -95,6 +96,8 @@ export class SessionRouter extends SqlDecoder {
   readonly #comparisons: SettingComparisons;
   readonly lookups: CatalogQueries;
   readonly stateless: StatelessRoutes;
+  /** Undefined in a shared pool, which inspects its connections instead. */
+  readonly inferredState: InferredState | undefined;
   /** Used only in native replication. */
   get rewriter(): StatementRewriter {
     this.#rewriter ??= new StatementRewriter({
@@ -156,6 +159,10 @@ export class SessionRouter extends SqlDecoder {
         ? sharedRoutes?.of(options.database, loadBalanceNode)
         : undefined;
     this.stateless = new StatelessRoutes(this, options.engine, shared);
+    if (!this.session.usesTransactionPooling) {
+      this.inferredState = new InferredState(this.catalog, this.stateless);
+      this.session.inferredState = this.inferredState;
+    }
   }
 
   lastRouted: StatementAnalysis | undefined;
@@ -443,6 +450,7 @@ export class SessionRouter extends SqlDecoder {
       this.stateless.invalidate();
     if (mayCreate) this.catalog.recordTempChange("created");
     else if (discardsAll(analysis.statement)) this.catalog.recordTempChange("discarded");
+    this.inferredState?.onSent(analysis);
     this.catalog.onSent(analysis);
     this.lookups.onSent(analysis, this.statements);
     if (isAllowedWhenAborted(analysis)) this.catalog.recheckTemporaries();
