@@ -256,7 +256,7 @@ const programs: readonly Program[] = [
     flags: {
       ...nodeFlag,
       ...gracefullyFlag,
-      force: { brief: "promote this standby when there is no primary, even if data is lost" },
+      force: { brief: "promote even if commits are lost; needs -s while there is a primary" },
       switchover: { short: "s", brief: "detach the current primary and fail over to this node" },
       "dry-run": {
         brief: "with -s: only list what would be lost or stranded; exit with 1 if refused",

@@ -141,7 +141,7 @@ export const actions = {
         force: z
           .boolean()
           .default(false)
-          .describe("promote this standby when there is no primary, even if data is lost"),
+          .describe("promote even if commits are lost; needs switchover while there is a primary"),
         switchover: z
           .boolean()
           .default(false)

@@ -24,7 +24,8 @@ import { hasMoved } from "../../core/config/server_move.ts";
 import type { HealthInput, NodeHealth } from "../../core/failover/health/health.ts";
 import type { PrimaryChange } from "../../core/failover/primary/primary_change.ts";
 import { serverOf } from "../../core/failover/primary/primary_record.ts";
-import { promotesInternally } from "../../core/failover/promotion/promotion_limits.ts";
+import { FORCE_SWITCHOVER_HINT } from "../../core/failover/promotion/catch_up.ts";
+import { promoterOf, promotesInternally } from "../../core/failover/promotion/promotion_limits.ts";
 import {
   hasBuiltinSwitchover,
   isBuiltinSwitchover,
@@ -70,6 +71,7 @@ import { CommitCheck } from "./primary/commit_check.ts";
 import { LastPrimary } from "./primary/last_primary.ts";
 import { PrimaryLease } from "./primary/primary_lease.ts";
 import { RestartCheck } from "./primary/restart_check.ts";
+import { CatchUp } from "./promotion/catch_up.ts";
 import { Promotion } from "./promotion/promotion.ts";
 import { Switchover } from "./promotion/switchover.ts";
 import { queryStatsReaders, StatsReaders } from "./servers/stats_readers.ts";
@@ -126,6 +128,7 @@ export class ControlPlane implements ClusterControl, EngineControl {
   readonly #promotion: Promotion;
   readonly #lease: PrimaryLease;
   readonly #switchover: Switchover;
+  readonly #catchUp: CatchUp;
   readonly #reachability: Reachability;
   readonly #reattacher: Reattacher;
   readonly #statsReaders: StatsReaders;
@@ -263,6 +266,7 @@ export class ControlPlane implements ClusterControl, EngineControl {
       log,
       signal: this.#stop.signal,
     });
+    this.#catchUp = new CatchUp(deps, this.#stop.signal);
     this.#failover = new Failover({
       controller,
       rules: deps.config,
@@ -270,10 +274,7 @@ export class ControlPlane implements ClusterControl, EngineControl {
       pid,
       findPrimary: () => this.#streaming.findPrimary(),
       findSuccessor: (lost) => this.#streaming.findSuccessor(lost),
-      mayBePrimary: async (node) => {
-        const role = this.#isSimulatedDown(node) ? undefined : await this.#streaming.roleOf(node);
-        return role === "primary" || role === "reachable";
-      },
+      mayBePrimary: (node) => this.#mayBePrimary(node),
       elect: async (lost) => (this.#isLeader ? await this.#promotion.elect(lost) : undefined),
       run: async (text) => void (await this.#runScript(text)),
       pause: sleep,
@@ -284,6 +285,7 @@ export class ControlPlane implements ClusterControl, EngineControl {
       waitForPeers: async (drainMs) => await peers?.waitForPeers(drainMs),
       drain: options.drain,
       switchover: this.#switchover,
+      catchUp: this.#catchUp,
     });
     const healthLog = logOf(log, pid, "HEALTH_CHECK", "health_check");
     this.#health = new HealthChecks({
@@ -710,7 +712,7 @@ export class ControlPlane implements ClusterControl, EngineControl {
 
   async promoteNode(node: NodeId, options: PromoteOptions): Promise<AdminResult> {
     if (options.dryRun) return await this.#checkSwitchover(node, { dryRun: true });
-    if (options.force) return await this.#forcePromotion(node);
+    if (options.force) return await this.#forcePromotion(node, options.switchover);
     if (!options.switchover)
       return await this.#runAdminCommand({ kind: "promote", node }, options.gracefully);
     const checked = await this.#checkSwitchover(node, { dryRun: false });
@@ -750,9 +752,22 @@ export class ControlPlane implements ClusterControl, EngineControl {
     const result: AdminResult =
       from !== undefined && isBuiltinSwitchover(to, this.state, this.#config)
         ? await this.#switchover.check({ from, to }, options)
-        : { kind: "done", warnings: options.dryRun ? [NOT_BUILTIN_WARNING] : [] };
+        : await this.#checkScriptSwitchover(from, to, options.dryRun);
     const why = staleReason(request, from, this.state.primary);
     return why === undefined ? result : { kind: "refused", why };
+  }
+
+  /** The transition checks again, but by then `gracefully` has made clients wait. */
+  async #checkScriptSwitchover(
+    from: NodeId | undefined,
+    to: NodeId,
+    dryRun: boolean,
+  ): Promise<AdminResult> {
+    const failure = from === undefined ? undefined : await this.#catchUp.check({ from, to });
+    if (failure === undefined)
+      return { kind: "done", warnings: dryRun ? [NOT_BUILTIN_WARNING] : [] };
+    const why = `cannot switch over to node ${to}: ${failure}`;
+    return { kind: "refused", why, detail: FORCE_SWITCHOVER_HINT };
   }
 
   /** Waits briefly, because a watchdog standby learns the new primary from the leader. */
@@ -786,10 +801,15 @@ export class ControlPlane implements ClusterControl, EngineControl {
     return `cannot switch over to node ${node}, which is unreachable: ${result.why}`;
   }
 
-  async #forcePromotion(node: NodeId): Promise<AdminResult> {
+  async #forcePromotion(node: NodeId, isSwitchover: boolean): Promise<AdminResult> {
     const leader = await this.#options.peers?.otherLeader();
     if (leader !== undefined)
       return { kind: "refused", why: `a forced promotion must run on the leader ${leader}` };
+    // Without a primary, pgpool promotes by itself whenever it can, since the script may be what failed.
+    const mayPromote =
+      this.#config.failover_method === "promote" && this.state.primary === undefined;
+    if (promoterOf(this.#config) === "script" && !mayPromote)
+      return await this.#forceByScript(node, isSwitchover);
     // The lock keeps the automatic failover from promoting another standby meanwhile.
     const lock = await this.lockTransitions();
     const lost = this.state.lostPrimary;
@@ -798,6 +818,38 @@ export class ControlPlane implements ClusterControl, EngineControl {
     this.#streaming.allowAsPrimary(node);
     const result = await this.execute({ kind: "find", lost }, OPERATOR_COMMAND);
     return this.state.primary === node ? { kind: "done" } : result;
+  }
+
+  async #forceByScript(node: NodeId, isSwitchover: boolean): Promise<AdminResult> {
+    const { primary, lostPrimary, nodes } = this.state;
+    const recorded = nodes.find((each) => !isLive(each) && this.#lastPrimary.recordOf(each));
+    const former = primary ?? lostPrimary ?? recorded?.id;
+    if (former === undefined)
+      return { kind: "refused", why: `the last primary is unknown: promote node ${node} manually` };
+    const why =
+      (await this.#forceRefusal(isSwitchover)) ?? (await this.#probeSwitchoverTarget(node));
+    if (why !== undefined) return { kind: "refused", why };
+    const result = await this.#runAdminCommand({ kind: "force", node, former }, false);
+    return result.kind === "done" ? await this.#confirmSwitchover(node) : result;
+  }
+
+  /** The operator accepts data loss, but only a switchover may replace a primary that still runs. */
+  async #forceRefusal(isSwitchover: boolean): Promise<string | undefined> {
+    const { primary, quarantinedPrimary, nodes } = this.state;
+    if (!this.#isLeader) return "a forced promotion requires a watchdog leader with a quorum";
+    if (primary !== undefined && isSwitchover) return undefined;
+    const current = primary ?? quarantinedPrimary;
+    if (current !== undefined)
+      return `node ${current} is the primary: use a switchover, or stop and detach it`;
+    const detached = nodes.filter(({ status }) => status === "down");
+    const mayBePrimary = await Promise.all(detached.map(({ id }) => this.#mayBePrimary(id)));
+    const running = detached[mayBePrimary.indexOf(true)];
+    return running && `node ${running.id} is running as a primary: attach it or stop it`;
+  }
+
+  async #mayBePrimary(node: NodeId): Promise<boolean> {
+    const role = this.#isSimulatedDown(node) ? undefined : await this.#streaming.roleOf(node);
+    return role === "primary" || role === "reachable";
   }
 
   async lockTransitions(): Promise<TransitionLock> {

@@ -37,6 +37,7 @@ import {
   refusalOf,
 } from "../../core/failover/transitions/refusals.ts";
 import type { Controller } from "./controller.ts";
+import type { CatchUp } from "./promotion/catch_up.ts";
 import type { Switchover } from "./promotion/switchover.ts";
 
 export type FailoverPorts = {
@@ -70,6 +71,7 @@ export type FailoverPorts = {
   readonly waitForPeers: (drainMs: number) => Promise<void>;
   readonly drain: (nodes: readonly NodeId[], timeoutMs: number) => Promise<Drained>;
   readonly switchover: Pick<Switchover, "prepare" | "execute" | "resume">;
+  readonly catchUp: Pick<CatchUp, "check" | "complete">;
 };
 
 export type RequestOptions = Partial<RequestDetails> & {
@@ -95,6 +97,8 @@ const IS_CLUSTER_WIDE: { readonly [K in FailoverRequest["kind"]]: boolean } = {
   promote: true,
   switchover: true,
   resume: true,
+  // It runs only on the leader.
+  force: false,
   quarantine: false,
   restore: false,
   adopt: false,
@@ -354,7 +358,7 @@ export class Failover {
       let step = steps.next();
       while (step.done !== true) step = steps.next(await this.#applyEffect(step.value, cause));
       if (request.kind === "adopt" && request.isSearching !== true) controller.clearLostPrimary();
-      if (typeof step.value === "object") return refused(step.value.why);
+      if (typeof step.value === "object") return { kind: "refused", ...step.value };
       return step.value === "done" ? { kind: "done" } : refused(REFUSALS[step.value]);
     } catch (error) {
       const detail = error instanceof Error ? (error.stack ?? error.message) : String(error);
@@ -396,6 +400,14 @@ export class Failover {
         break;
       case "resume_switchover":
         await this.#resumeSwitchover();
+        break;
+      case "check_catch_up":
+        failure = await this.#ports.catchUp.check(effect);
+        break;
+      case "complete_catch_up":
+        failure = await this.#ports.catchUp.complete(effect);
+        // The script would not run.
+        if (this.isObserving) failure ??= STOPPING;
         break;
       case "run":
         if (!this.isObserving) await this.#ports.run(effect.text);
@@ -573,6 +585,7 @@ const REQUEST_LABELS: { readonly [K in FailoverRequest["kind"]]: string } = {
   restore: "failback",
   promote: "promote backend",
   switchover: "promote backend",
+  force: "promote backend",
   adopt: "sync backend",
   succeed: "promote backend",
   find: "find primary",
@@ -582,7 +595,7 @@ const REQUEST_LABELS: { readonly [K in FailoverRequest["kind"]]: string } = {
 const isIntervention = (request: FailoverRequest): boolean =>
   request.kind === "detach"
     ? request.byOperator === true
-    : ["promote", "switchover", "resume"].includes(request.kind);
+    : ["promote", "switchover", "force", "resume"].includes(request.kind);
 
 const STOPPING = "pgpool is shutting down";
 const NOT_LEADER = "this pgpool node lost leadership after the request was accepted";

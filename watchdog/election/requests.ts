@@ -55,6 +55,7 @@ export function callOf(request: FailoverRequest, details: RequestDetails): Call 
       const switchoverFlags = flags | REQUEST_FLAGS.switchover | REQUEST_FLAGS.promote;
       return { name: "DEGENERATE_BACKEND_REQUEST", flags: switchoverFlags, nodes: [request.node] };
     }
+    case "force":
     case "quarantine":
     case "restore":
     case "adopt":

@@ -81,6 +81,7 @@ export class ForwardedCommands {
     const since = performance.now();
     const leader = await otherLeader();
     let wasDetached = false;
+    let rolledBackAt: number | undefined;
     for (;;) {
       const { result } = waiter;
       if (result !== undefined) await leaderSync.syncWithRetry(0);
@@ -89,9 +90,13 @@ export class ForwardedCommands {
       wasDetached ||= detachedPrimary(state) !== undefined;
       const elapsedMs = performance.now() - since;
       const wait = { state, elapsedMs, timeoutMs: timeoutMs(), hasLeaderChanged, leader, result };
-      const outcome = isApplied(call, state, oldPrimary, wasDetached)
-        ? "done_elsewhere"
-        : forwardedOutcome(call, details, wait);
+      if (wasDetached && state.primary === oldPrimary) rolledBackAt ??= elapsedMs;
+      // The reason for a rollback arrives just after the restored status.
+      const expectsReason = rolledBackAt !== undefined && elapsedMs - rolledBackAt < POLL_MS;
+      const outcome =
+        !expectsReason && isApplied(call, state, oldPrimary, wasDetached)
+          ? "done_elsewhere"
+          : forwardedOutcome(call, details, wait);
       if (outcome !== undefined) {
         this.#waiters.delete(waiter);
         if (typeof outcome === "object")

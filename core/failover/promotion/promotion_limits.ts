@@ -1,5 +1,6 @@
 /** Whether and how soon built-in promotion may start. */
 
+import { isFailoverExternal } from "../../config/external_failover.ts";
 import type { BackendConfig, Config } from "../../config/schema.ts";
 
 export const STUCK_PROMOTION_HINT =
@@ -9,6 +10,14 @@ export const promotesInternally = (config: Config): boolean =>
   config.backend_clustering_mode === "streaming_replication" &&
   config.failover_method === "promote" &&
   config.failover_command === "";
+
+/** What promotes a standby at an operator's request. */
+export function promoterOf(config: Config): "builtin" | "script" | "none" {
+  if (config.backend_clustering_mode !== "streaming_replication" || isFailoverExternal(config))
+    return "none";
+  if (config.failover_command !== "") return "script";
+  return config.failover_method === "promote" ? "builtin" : "none";
+}
 
 /**
  * How long a primary may be down before it is replaced. A client's failed connection detaches it at

@@ -14,7 +14,7 @@ export type AdminResult =
   | { readonly kind: "refused"; readonly why: string; readonly detail?: string | undefined };
 
 export type PromoteOptions = {
-  /** Promotes the node while there is no primary, even if that loses data. */
+  /** Promotes the node even if that loses data. While there is a primary, requires `switchover` and a script. */
   readonly force?: boolean;
   /**
    * True: failover_command or the built-in switchover promotes this node. False: only the status in

@@ -23,6 +23,7 @@ import {
 import { isFailoverExternal } from "../../config/external_failover.ts";
 import type { Config } from "../../config/schema.ts";
 import type { PrimaryChange } from "../primary/primary_change.ts";
+import { type CatchUpRequest, FORCE_SWITCHOVER_HINT } from "../promotion/catch_up.ts";
 import {
   hasBuiltinSwitchover,
   isBuiltinSwitchover,
@@ -78,6 +79,10 @@ export type FailoverEffect =
   | ({ readonly kind: "execute_switchover" } & SwitchoverNodes)
   /** Completes an interrupted switchover, if there is one. */
   | { readonly kind: "resume_switchover" }
+  /** Waits until a standby has replayed the primary's current WAL. May return a `failure`. */
+  | ({ readonly kind: "check_catch_up" } & CatchUpRequest)
+  /** Like check_catch_up, but also verifies that the detached primary commits nothing more. */
+  | ({ readonly kind: "complete_catch_up" } & CatchUpRequest)
   /** Runs a shell command and waits for it to exit. */
   | { readonly kind: "run"; readonly text: string }
   /**
@@ -114,7 +119,12 @@ export type EffectResult = {
   readonly failure?: string | undefined;
 };
 
-type Outcome = "done" | keyof typeof REFUSALS | { readonly why: string };
+type Refusal = { readonly why: string; readonly detail?: string };
+
+type Outcome = "done" | keyof typeof REFUSALS | Refusal;
+
+/** A promotion by a script while the primary may be healthy. `refusal` begins the error message. */
+type PlannedPromotion = CatchUpRequest & { readonly refusal: string };
 
 type Steps<T> = Generator<FailoverEffect, T, EffectResult>;
 
@@ -125,7 +135,7 @@ export function* executeTransition(
 ): Steps<Outcome> {
   switch (request.kind) {
     case "detach":
-      return yield* degenerate({ ...request, state, rules });
+      return yield* degenerate({ ...request, state, rules, plan: planOf(request, state, rules) });
     case "quarantine":
       return yield* quarantine(request.nodes, state, request.why);
     case "attach":
@@ -139,19 +149,22 @@ export function* executeTransition(
       const nextPrimary = state.nodes[request.node];
       if (!nextPrimary || !isDetachable(nextPrimary) || nextPrimary.id === state.primary)
         return "nothing_to_do";
-      if (state.primary !== undefined && isBuiltinSwitchover(request.node, state, rules))
-        return yield* switchover({ from: state.primary, to: request.node }, rules);
-      const nodes = state.primary === undefined ? [] : [state.primary];
-      const why = `switchover to node ${request.node}`;
+      const [from, to] = [state.primary, request.node];
+      if (from === undefined) return "nothing_to_do";
+      if (isBuiltinSwitchover(to, state, rules)) return yield* switchover({ from, to }, rules);
+      const isStreaming = state.mode === "streaming_replication";
       return yield* degenerate({
-        nodes,
+        nodes: [from],
         state,
         rules,
-        why,
-        nextPrimary: request.node,
+        why: `switchover to node ${to}`,
+        nextPrimary: to,
         byOperator: true,
+        plan: isStreaming ? { from, to, refusal: `cannot switch over to node ${to}` } : undefined,
       });
     }
+    case "force":
+      return yield* forcePromotion(request, state, rules);
     case "adopt":
       return yield* syncStatus(request, state, rules);
     case "resume":
@@ -173,6 +186,7 @@ type DetachParams = {
   readonly byOperator?: boolean;
   /** For a switchover: the new primary. */
   readonly nextPrimary?: NodeId;
+  readonly plan?: PlannedPromotion | undefined;
 };
 
 function* degenerate({
@@ -182,6 +196,7 @@ function* degenerate({
   why,
   nextPrimary,
   byOperator,
+  plan,
 }: DetachParams): Steps<Outcome> {
   // Some of the nodes may have been detached meanwhile, or have the flag DISALLOW_TO_FAILOVER.
   const lost = before.nodes.filter(
@@ -191,6 +206,8 @@ function* degenerate({
     yield log("failover: no backends are degenerated");
     return "nothing_to_do";
   }
+  const refusal = plan && (yield* checkCatchUp(plan));
+  if (refusal !== undefined) return refusal;
   for (const node of lost) {
     yield log(`=== Starting degeneration. shutdown host ${formatAddress(node)} ===`, why);
   }
@@ -205,8 +222,10 @@ function* degenerate({
     ongoing: { is: "failover" },
     ...(primaryLost ? { primary: { is: undefined }, quarantinedPrimary: { is: undefined } } : {}),
   };
+  const rollback = plan && (yield* completeCatchUp(plan));
+  if (rollback !== undefined) return rollback;
   yield { kind: "record" };
-  if (primaryLost) yield { kind: "await_others" };
+  if (primaryLost && plan === undefined) yield { kind: "await_others" };
   const main = mainNode(state);
   if (main === undefined) yield log("failover: no valid backend node found");
   const mayHaveSuccessor =
@@ -476,6 +495,17 @@ function* promote(id: NodeId, before: ClusterState, rules: FailoverRules): Steps
     yield log("failover: no backends are promoted");
     return "nothing_to_do";
   }
+  const from = before.primary;
+  // follow_primary_command may rewind or rebuild the old primary from this node.
+  const runsScript = rules.follow_primary_command !== "" && before.mode === "streaming_replication";
+  if (runsScript && from !== undefined && from !== id) {
+    const plan = { from, to: id, refusal: `cannot promote node ${id}`, allowsFailedPrimary: true };
+    const refusal = yield* checkCatchUp(plan);
+    if (refusal !== undefined) return refusal;
+    yield detachForSwitchover(from);
+    const rollback = yield* completeCatchUp(plan);
+    if (rollback !== undefined) return rollback;
+  }
   const { state } = yield {
     kind: "change",
     primary: { is: id },
@@ -504,20 +534,82 @@ function* searchPrimary(
   return "done";
 }
 
+// ------------------------------------------------------------------ planned promotion by a script
+
+/** When an operator detaches the primary, failover_command promotes the new main node. */
+function planOf(
+  { nodes, byOperator }: Extract<FailoverRequest, { readonly kind: "detach" }>,
+  state: ClusterState,
+  rules: FailoverRules,
+): PlannedPromotion | undefined {
+  const { primary: from, mode } = state;
+  if (!byOperator || rules.failover_command === "" || mode !== "streaming_replication")
+    return undefined;
+  if (from === undefined || !nodes.includes(from) || rules.backends[from]?.flag.alwaysPrimary)
+    return undefined;
+  const to = state.nodes.find((node) => isLive(node) && !nodes.includes(node.id))?.id;
+  if (to === undefined) return undefined;
+  const refusal = `cannot detach node ${from}, because failover_command would promote node ${to}`;
+  return { from, to, refusal, allowsFailedPrimary: true };
+}
+
+function* checkCatchUp({ refusal, ...request }: PlannedPromotion): Steps<Refusal | undefined> {
+  const { failure } = yield { kind: "check_catch_up", ...request };
+  if (failure === undefined) return undefined;
+  return { ...(yield* fail(`${refusal}: ${failure}`)), detail: FORCE_SWITCHOVER_HINT };
+}
+
+/** Clients committed until the primary was detached. It is restored unless the target has those commits. */
+function* completeCatchUp({ refusal, ...request }: PlannedPromotion): Steps<Refusal | undefined> {
+  const { from } = request;
+  yield { kind: "await_others" };
+  const { state, failure } = yield { kind: "complete_catch_up", ...request };
+  if (failure === undefined) return undefined;
+  yield afterSwitchover(from, from, state);
+  yield { kind: "record" };
+  yield* finishTransition(from);
+  const why = `${refusal}: ${failure}; node ${from} is still the primary`;
+  return { ...(yield* fail(why)), detail: FORCE_SWITCHOVER_HINT };
+}
+
+function* forcePromotion(
+  { node, former }: Extract<FailoverRequest, { readonly kind: "force" }>,
+  before: ClusterState,
+  rules: FailoverRules,
+): Steps<Outcome> {
+  // A failover may have ended while the request was in the queue.
+  if (before.primary === node) return "done";
+  if (before.primary !== undefined && before.primary !== former)
+    return { why: `node ${before.primary} has become the primary meanwhile` };
+  if (!before.nodes.some((each) => each.id === node && isLive(each))) return "nothing_to_do";
+  const state = { ...withNode(before, former, { status: "up" }, 0), primary: former };
+  const why = `forced promotion of node ${node}`;
+  return yield* degenerate({
+    nodes: [former],
+    state,
+    rules,
+    why,
+    nextPrimary: node,
+    byOperator: true,
+  });
+}
+
 // ------------------------------------------------------------------ built-in switchover
+
+const detachForSwitchover = (primary: NodeId): FailoverEffect => ({
+  kind: "change",
+  statuses: new Map([[primary, "down"]]),
+  byOperator: true,
+  primary: { is: undefined },
+  ongoing: { is: "failover" },
+});
 
 function* switchover({ from, to }: SwitchoverNodes, rules: FailoverRules): Steps<Outcome> {
   const { failure: refusal } = yield { kind: "prepare_switchover", from, to };
   if (refusal !== undefined) return yield* fail(`cannot switch over to node ${to}: ${refusal}`);
   yield log(`=== Starting switchover from node ${from} to node ${to} ===`);
   yield { kind: "drain", node: from, timeoutMs: SWITCHOVER_DRAIN_MS };
-  yield {
-    kind: "change",
-    statuses: new Map([[from, "down"]]),
-    byOperator: true,
-    primary: { is: undefined },
-    ongoing: { is: "failover" },
-  };
+  yield detachForSwitchover(from);
   yield { kind: "record" };
   yield { kind: "await_others", drainMs: SWITCHOVER_DRAIN_MS };
   const result = yield { kind: "execute_switchover", from, to };
@@ -556,7 +648,7 @@ export function afterSwitchover(
   return { kind: "change", statuses, awaited: primary !== from, primary: { is: primary } };
 }
 
-function* fail(why: string): Steps<Outcome> {
+function* fail(why: string): Steps<Refusal> {
   yield { kind: "log", severity: "WARNING", message: why };
   return { why };
 }

@@ -29,6 +29,8 @@ export type FailoverRequest =
   | { readonly kind: "promote"; readonly node: NodeId }
   /** Replaces the primary with this node, by failover_command or the built-in switchover. */
   | { readonly kind: "switchover"; readonly node: NodeId }
+  /** Runs failover_command to replace `former`, the current or the lost primary, even if commits are lost. */
+  | { readonly kind: "force"; readonly node: NodeId; readonly former: NodeId }
   /** Syncs all node statuses from the watchdog leader and clears quarantines. */
   | {
       readonly kind: "adopt";
@@ -69,6 +71,7 @@ export function causeOf(request: FailoverRequest): string {
       return "the server is available again";
     case "promote":
     case "switchover":
+    case "force":
       return OPERATOR_COMMAND;
     case "adopt":
       return "status received from another pgpool";

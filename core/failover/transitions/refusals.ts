@@ -36,6 +36,13 @@ export function refusalOf(
         detachRefusal(state.primary, state, backends, pid) ??
         switchoverRefusal(request.node, state, rules)
       );
+    case "force":
+      return (
+        statusRefusal(request.node, state) ??
+        (state.primary === undefined
+          ? undefined
+          : detachRefusal(state.primary, state, backends, pid))
+      );
     case "adopt":
     case "succeed":
     case "find":
@@ -100,7 +107,7 @@ export function isSameRequest(one: FailoverRequest, other: FailoverRequest): boo
 
 /** A promotion may detach any node, so it may undo any request. */
 export function mayUndo(later: FailoverRequest, earlier: FailoverRequest): boolean {
-  if (later.kind === "promote" || later.kind === "switchover") return true;
+  if (["promote", "switchover", "force"].includes(later.kind)) return true;
   return later.kind !== earlier.kind && nodesOf(later).some((id) => nodesOf(earlier).includes(id));
 }
 

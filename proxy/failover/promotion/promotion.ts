@@ -297,7 +297,8 @@ export class Promotion {
   async force(node: NodeId): Promise<string | undefined> {
     const { primary, quarantinedPrimary, nodes } = this.#ports.state();
     const current = primary ?? quarantinedPrimary;
-    if (!this.#isEnabled) return "a forced promotion requires failover_method = promote";
+    if (!this.#isEnabled)
+      return "a forced promotion requires failover_method = promote, or failover_command";
     if (!this.#ports.isLeader())
       return "a forced promotion requires a watchdog leader with a quorum";
     if (current !== undefined)

@@ -10,6 +10,7 @@ import { type ClusterState, isLive, type NodeId } from "../../../core/base/state
 import { isUsed } from "../../../core/config/schema.ts";
 import { missingCommits } from "../../../core/failover/primary/acceptance.ts";
 import type { PrimaryRecord } from "../../../core/failover/primary/primary_record.ts";
+import { formatBytes, lagMessage } from "../../../core/failover/promotion/catch_up.ts";
 import {
   canCommit,
   type Journal,
@@ -56,6 +57,7 @@ import {
   hasReplayed,
   isKeepingUp,
   proposePrimary,
+  queryLag,
   queryServer,
   querySynchronousStandbys,
   queryWalEnd,
@@ -165,8 +167,18 @@ export class Switchover {
       this.#on(to, queryServer),
     ]);
     const why = unmetPrecondition(primary, target, this.#attachedNamesExcept(to));
-    if (why !== undefined) throw new Error(why);
-    return { primary, target };
+    if (why === undefined) return { primary, target };
+    const isSameCluster = target.systemIdentifier === primary.systemIdentifier;
+    const lag = isSameCluster && !target.isStreaming ? await this.#lagOf({ from, to }) : 0n;
+    throw new Error(
+      lag > 0n ? `${why}; node ${to} is ${formatBytes(lag)} behind node ${from}` : why,
+    );
+  }
+
+  #lagOf(nodes: SwitchoverNodes): Promise<bigint> {
+    return this.#onBoth(nodes, async (primary, target) =>
+      queryLag(target, await queryWalEnd(primary)),
+    );
   }
 
   /** Throws if the switchover must be refused. */
@@ -247,7 +259,7 @@ export class Switchover {
     await this.#poll(failure, () => this.#isStandby(from), RESTART_TIMEOUT_MS);
     await this.#onBoth({ from, to }, async (demoted, target) => {
       await reload(target);
-      await this.#awaitReplay(target, await queryWalEnd(demoted));
+      await this.#awaitReplay(demoted, target, await queryWalEnd(demoted));
       if (!canCommit(await queryServer(target), this.#attachedNamesExcept(to)))
         await this.#awaitStreaming(demoted, to);
       // The target runs restore_command only now that it has lost its primary. A promotion would wait for it.
@@ -270,17 +282,17 @@ export class Switchover {
 
   async #awaitWalShipped(primary: Backend, target: Backend, isDone = hasReplayed): Promise<void> {
     const lsn = await queryWalEnd(primary);
-    await this.#awaitReplay(target, lsn, isDone);
+    await this.#awaitReplay(primary, target, lsn, isDone);
     // Neither server would archive these segments later, which would leave a gap in the archive.
     await this.#poll(`node ${primary.node} did not archive its WAL`, () =>
       hasArchived(primary, lsn),
     );
   }
 
-  async #awaitReplay(target: Backend, lsn: string, isDone = hasReplayed): Promise<void> {
-    await this.#poll(`node ${target.node} did not replay WAL up to ${lsn}`, () =>
-      isDone(target, lsn),
-    );
+  async #awaitReplay(source: Backend, target: Backend, lsn: string, isDone = hasReplayed) {
+    if (await this.#waitUntil(() => isDone(target, lsn), STEP_TIMEOUT_MS)) return;
+    const nodes = { from: source.node, to: target.node };
+    throw new Error(lagMessage(nodes, await queryLag(target, lsn), STEP_TIMEOUT_MS));
   }
 
   async #awaitStreaming(demoted: Backend, to: NodeId): Promise<void> {
@@ -429,13 +441,19 @@ export class Switchover {
   }
 
   async #poll(failure: string, isDone: () => Promise<boolean>, timeoutMs = STEP_TIMEOUT_MS) {
+    if (!(await this.#waitUntil(isDone, timeoutMs)))
+      throw new Error(`${failure} within ${timeoutMs / 1000} s`);
+  }
+
+  async #waitUntil(isDone: () => Promise<boolean>, timeoutMs: number): Promise<boolean> {
     const { signal } = this.#ports;
     const deadline = performance.now() + timeoutMs;
     while (!(await isDone())) {
-      if (performance.now() >= deadline) throw new Error(`${failure} within ${timeoutMs / 1000} s`);
+      if (performance.now() >= deadline) return false;
       await sleep(POLL_MS, signal);
       signal.throwIfAborted();
     }
+    return true;
   }
 }
 

@@ -53,6 +53,13 @@ export async function queryWalEnd(backend: Backend): Promise<string> {
   return row?.[0] ?? "";
 }
 
+/** How many bytes before `lsn` the standby has not replayed. */
+export async function queryLag(backend: Backend, lsn: string): Promise<bigint> {
+  const sql = `SELECT pg_catalog.pg_wal_lsn_diff(${literal(lsn)}, pg_catalog.pg_last_wal_replay_lsn())`;
+  const [row] = await queryRows(backend, sql);
+  return BigInt(row?.[0] ?? 0);
+}
+
 export async function hasReplayed(backend: Backend, lsn: string): Promise<boolean> {
   const sql = `SELECT pg_catalog.pg_last_wal_replay_lsn() >= ${literal(lsn)}`;
   const [row] = await queryRows(backend, sql);

@@ -117,7 +117,7 @@ for (const store of ["watchdog", "etcd"] as const) {
 
         // The leader dies during an operator's order. The next one runs no command, and finds the primary.
         staged.holdCommand();
-        const lostOrder = pcp(leader.pgpool, "detach_node", "1");
+        const lostOrder = pcp(leader.pgpool, "promote_node", "2", "-s", "--force");
         await staged.untilCalls(2);
         await untilDown(idle, 1);
         await leader.pgpool.kill();

@@ -151,6 +151,7 @@ class Deps {
       leaderSince: () => undefined,
       follow: async () => {},
       drain: async () => ({ empty: true, release: () => {} }),
+      catchUp: { check: async () => undefined, complete: async () => undefined },
       switchover: {
         prepare: async () => "not simulated",
         execute: () => Promise.reject(new Error("not prepared")),

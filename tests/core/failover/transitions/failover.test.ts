@@ -106,6 +106,8 @@ function received(
         break;
       }
       case "await_others":
+      case "check_catch_up":
+      case "complete_catch_up":
       case "drain":
       case "prepare_switchover":
       case "execute_switchover":

@@ -1,0 +1,44 @@
+/** Decides whether the target of a planned promotion has every commit of the primary. */
+
+import type { SwitchoverNodes } from "./switchover.ts";
+
+/** For each of two phases. A refusal must come within `ADMIN_WAIT_MS`, when a detach is acknowledged. */
+export const CATCH_UP_TIMEOUT_MS = 4000;
+
+export type CatchUpRequest = SwitchoverNodes & {
+  /** A primary that does not respond is no reason for a refusal. */
+  readonly allowsFailedPrimary?: boolean;
+};
+
+/** A transaction that pgpool commits on the primary, to delimit the commits before it. */
+export type WalMarker = {
+  readonly xid: bigint;
+  /** Follows the commit records of all transactions that had ended. */
+  readonly lsn: bigint;
+  /** Another transaction with an ID was open. */
+  readonly hasWriters: boolean;
+};
+
+/** Whether no transaction can have committed after `first` and before `second`. */
+export const isIdleBetween = (first: WalMarker, second: WalMarker): boolean =>
+  !first.hasWriters && second.xid === first.xid + 1n;
+
+export const lagMessage = (
+  { from, to }: SwitchoverNodes,
+  lagBytes: bigint,
+  timeoutMs: number,
+): string =>
+  `node ${to} is ${formatBytes(lagBytes)} behind node ${from} and did not catch up within ${timeoutMs / 1000} s`;
+
+/** Like pg_size_pretty(). */
+export function formatBytes(bytes: bigint): string {
+  let size = Number(bytes);
+  for (const unit of ["bytes", "kB", "MB", "GB"]) {
+    if (size < 10 * 1024) return `${Math.round(size)} ${unit}`;
+    size /= 1024;
+  }
+  return `${Math.round(size)} TB`;
+}
+
+export const FORCE_SWITCHOVER_HINT =
+  'To accept the loss of commits, run "pgpool pcp promote_node --switchover --force".';
