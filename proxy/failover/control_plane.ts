@@ -73,6 +73,7 @@ import { PrimaryLease } from "./primary/primary_lease.ts";
 import { RestartCheck } from "./primary/restart_check.ts";
 import { CatchUp } from "./promotion/catch_up.ts";
 import { Promotion } from "./promotion/promotion.ts";
+import { chooseScriptCandidate } from "./promotion/script_candidate.ts";
 import { Switchover } from "./promotion/switchover.ts";
 import { queryStatsReaders, StatsReaders } from "./servers/stats_readers.ts";
 
@@ -276,6 +277,7 @@ export class ControlPlane implements ClusterControl, EngineControl {
       findSuccessor: (lost) => this.#streaming.findSuccessor(lost),
       mayBePrimary: (node) => this.#mayBePrimary(node),
       elect: async (lost) => (this.#isLeader ? await this.#promotion.elect(lost) : undefined),
+      chooseCandidate: (main) => chooseScriptCandidate(deps, this.state, main, this.#stop.signal),
       run: async (text) => void (await this.#runScript(text)),
       pause: sleep,
       clock,

@@ -56,6 +56,8 @@ export type FailoverPorts = {
   readonly mayBePrimary: (node: NodeId) => Promise<boolean>;
   /** Tries once to promote a successor; undefined when that is not safe or has failed. */
   readonly elect: (lost: LostPrimary) => Promise<NodeId | undefined>;
+  /** The standby for failover_command to promote; `main` unless another is better. */
+  readonly chooseCandidate: (main: NodeId) => Promise<NodeId>;
   /** Runs a configured shell command. Never rejects. */
   readonly run: (text: string) => Promise<void>;
   /** Resolves after that time, or when `signal` is aborted. */
@@ -421,6 +423,9 @@ export class Failover {
         break;
       case "find_successor":
         primary = await this.#ports.findSuccessor(effect.lost);
+        break;
+      case "choose_candidate":
+        primary = await this.#ports.chooseCandidate(effect.main);
         break;
       case "ask_former":
         if (await this.#ports.mayBePrimary(effect.node)) primary = effect.node;

@@ -46,7 +46,7 @@ export type StandbyReport = {
   readonly mayPromote: boolean;
   /** `backend_failover_priority`; 1 if undefined. */
   readonly priority?: number | undefined;
-  /** Its replay is paused, or delayed by `recovery_min_apply_delay`. */
+  /** Its replay is paused, delayed by `recovery_min_apply_delay`, or found stuck by `ReplayProgress`. */
   readonly isDelayed?: boolean;
   /** Its replay waits for a query to end. */
   readonly isReplayBlocked?: boolean;
@@ -54,6 +54,8 @@ export type StandbyReport = {
   readonly isRestoring?: boolean;
   /** It has been doing so for seconds, without replaying any WAL. */
   readonly isRestoreStuck?: boolean | undefined;
+  /** Its startup process waits for WAL from a WAL receiver. Visible since PostgreSQL 13. */
+  readonly awaitsStream?: boolean;
   /** The end of the replayed WAL. */
   readonly replayLsn?: bigint | undefined;
   /** The location of its last restartpoint, if that is a shutdown checkpoint. */

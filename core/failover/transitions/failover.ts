@@ -83,6 +83,8 @@ export type FailoverEffect =
   | ({ readonly kind: "check_catch_up" } & CatchUpRequest)
   /** Like check_catch_up, but also verifies that the detached primary commits nothing more. */
   | ({ readonly kind: "complete_catch_up" } & CatchUpRequest)
+  /** Chooses the standby for failover_command to promote, returned in `EffectResult.primary`. */
+  | { readonly kind: "choose_candidate"; readonly main: NodeId }
   /** Runs a shell command and waits for it to exit. */
   | { readonly kind: "run"; readonly text: string }
   /**
@@ -114,7 +116,7 @@ export type LostPrimary = {
 
 export type EffectResult = {
   readonly state: ClusterState;
-  /** The result of find_primary, find_successor and ask_former. */
+  /** The result of find_primary, find_successor, ask_former and choose_candidate. */
   readonly primary: NodeId | undefined;
   readonly failure?: string | undefined;
 };
@@ -236,7 +238,10 @@ function* degenerate({
       : undefined;
   for (const { id } of lost) {
     if (id === oldPrimary && successor !== undefined) continue;
-    const newMain = nextPrimary ?? main;
+    const isFailover = id === oldPrimary && nextPrimary === undefined && main !== undefined;
+    const newMain = isFailover
+      ? yield* chooseCandidate(main, plan, state, rules)
+      : (nextPrimary ?? main);
     const roles = { newMain, oldMain: mainNode(before), oldPrimary };
     yield* run(rules.failover_command, id, roles, rules);
   }
@@ -260,6 +265,24 @@ function* degenerate({
   yield* finishTransition(primary);
   for (const node of lost) yield log(`=== Failover done. shutdown host ${formatAddress(node)} ===`);
   return "done";
+}
+
+/** Scripts promote %m, so it must not be a standby that would lose commits or hang. */
+function* chooseCandidate(
+  main: NodeId,
+  plan: PlannedPromotion | undefined,
+  { mode }: ClusterState,
+  rules: FailoverRules,
+): Steps<NodeId> {
+  if (rules.failover_command === "" || mode !== "streaming_replication") return main;
+  // The target of a plan was verified, unless the primary had failed.
+  if (plan && (yield { kind: "ask_former", node: plan.from }).primary !== undefined) return main;
+  const { primary: candidate = main } = yield { kind: "choose_candidate", main };
+  if (candidate !== main) {
+    const detail = `Node ${main} has received less WAL, or its replay is not running.`;
+    yield log(`failover_command gets node ${candidate} as the new main node`, detail);
+  }
+  return candidate;
 }
 
 /**

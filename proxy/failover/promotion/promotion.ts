@@ -25,6 +25,7 @@ import type {
   OldPrimary,
   OtherPrimary,
   PromotionInput,
+  StandbyReport,
 } from "../../../core/failover/promotion/promotion_input.ts";
 import {
   restartGraceMs,
@@ -34,6 +35,7 @@ import {
   failedPrimary,
   recordedPrimaryInfo,
 } from "../../../core/failover/promotion/promotion_startup.ts";
+import { ReplayProgress } from "../../../core/failover/replication/stuck_replay.ts";
 import type { RecordStore } from "../../../core/failover/synchronous/record_store.ts";
 import { isUnfenced } from "../../../core/failover/synchronous/synchronous_fencing.ts";
 import type { LostPrimary } from "../../../core/failover/transitions/failover.ts";
@@ -65,7 +67,7 @@ import {
   type ServerReport,
   type WithNode,
 } from "./promotion_queries.ts";
-import { detectStuckRestore, unblockReplay } from "./promotion_replay.ts";
+import { detectStuckRestore, hasPendingPromotion, unblockReplay } from "./promotion_replay.ts";
 import { terminateIdleSenders, terminateIdleSendersUntil } from "./wal_senders.ts";
 
 export type PromotionPorts = {
@@ -109,6 +111,7 @@ const FAST_RETRY_MS = 20;
 const FAST_RETRIES = 100;
 /** How long a promotion waits for a WAL receiver that the fence does not depend on. */
 const RECEIVER_EXIT_MS = 1000;
+const REPLAY_POLL_MS = 50;
 const PROMOTE_POLL_MS = 5;
 const UNBLOCK_INTERVAL_MS = 200;
 /** How long a contested promotion is deferred, so that another pgpool's promotion becomes visible. */
@@ -143,6 +146,7 @@ export class Promotion {
   #hasSeenPrimary = false;
   /** Whether this process has worked on the current failover. */
   #hasElected = false;
+  #replay = new ReplayProgress();
   #lastWaitReason = "";
   #repointing = Promise.resolve();
 
@@ -195,11 +199,13 @@ export class Promotion {
     for (let tries = 1; ; tries++) {
       const { input: synchronous, setSuccessor } = await this.#synchronous.readForPromotion();
       const observed = await this.#collectInput(lost, fencedState);
+      const stuck = await this.#findStuck(observed.standbys, synchronous !== undefined);
       const input = {
         ...observed,
         synchronous,
         standbys: observed.standbys.map((each) => ({
           ...each,
+          ...(stuck.includes(each.node) && { isDelayed: true }),
           configError: each.configError ?? disconnectErrors.get(each.node),
           isRestoreStuck: isRestoreStuck.get(each.node),
         })),
@@ -247,6 +253,10 @@ export class Promotion {
           continue;
         case "promote": {
           const { node } = decision;
+          if (input.standbys.length > 1 && this.#replay.isUndetermined(node)) {
+            await sleep(REPLAY_POLL_MS, this.#stop.signal);
+            continue;
+          }
           const isRestoring = input.standbys.some((each) => each.node === node && each.isRestoring);
           // Only the record of synchronous_mode allows another choice.
           if (isRestoring && synchronous !== undefined && !isRestoreStuck.has(node)) {
@@ -270,6 +280,8 @@ export class Promotion {
             continue;
           }
           this.#lastWaitReason = "";
+          for (const each of stuck)
+            this.#ports.log.write("WARNING", `WAL replay is stuck on node ${each}`);
           const promoted = this.promote(node, decision.why, setSuccessor);
           if (lacksCommits) {
             const repointed = promoted.then(() => this.untilRepointed());
@@ -351,6 +363,22 @@ export class Promotion {
     await Promise.all(attempts);
   }
 
+  /**
+   * Without the record of synchronous_mode, only the standby can tell whether an earlier leader has requested
+   * its promotion. It must then keep its rank.
+   */
+  async #findStuck(standbys: readonly StandbyReport[], hasRecord: boolean): Promise<NodeId[]> {
+    this.#replay.update(standbys, performance.now());
+    const stuck = standbys
+      .filter(({ node }) => this.#replay.isStuck(node))
+      .map(async ({ node }) => {
+        const isPending =
+          !hasRecord && (await this.#withNode(node, hasPendingPromotion).catch(() => true));
+        return isPending ? [] : [node];
+      });
+    return (await Promise.all(stuck)).flat();
+  }
+
   async #detectStuckRestore(node: NodeId): Promise<boolean> {
     const isStuck = await this.#withNode(node, detectStuckRestore).catch(() => false);
     if (isStuck)
@@ -387,6 +415,7 @@ export class Promotion {
       this.#blocked = undefined;
       this.#fenceTerm = undefined;
       this.#hasElected = false;
+      this.#replay = new ReplayProgress();
       this.#lastWaitReason = "";
       this.#monitor.resetDowntime();
     }

@@ -20,7 +20,7 @@ import type { Backend } from "../../server/backend.ts";
 import { queryRows } from "../../server/backend_query.ts";
 import type { InternalLogin } from "../../server/connection.ts";
 import type { Address } from "../servers/backend_lookup.ts";
-import { blockedReplaySql, isRestoringSql } from "./promotion_replay.ts";
+import { awaitsStreamSql, blockedReplaySql, isRestoringSql } from "./promotion_replay.ts";
 
 export type WithNode = <T>(node: NodeId, run: (backend: Backend) => Promise<T>) => Promise<T>;
 
@@ -127,7 +127,7 @@ const reportSql = `SELECT pg_catalog.pg_is_in_recovery(),
     OR pg_catalog.current_setting('recovery_min_apply_delay') <> '0' END,
   (SELECT checkpoint_lsn FROM pg_catalog.pg_control_checkpoint() WHERE checkpoint_lsn = redo_lsn),
   pg_catalog.pg_last_wal_replay_lsn(), EXISTS (${blockedReplaySql}), ${idleReplayLsnSql},
-  ${isRestoringSql}
+  ${isRestoringSql}, ${awaitsStreamSql}
   FROM (SELECT) AS this LEFT JOIN pg_catalog.pg_stat_wal_receiver AS receiver ON true`;
 
 /** pg_stat_wal_receiver omits a walreceiver that is still connecting. */
@@ -185,6 +185,7 @@ export async function reportOf(backend: Backend): Promise<RawReport | undefined>
     isReplayBlocked: row[14] === "t",
     idleReplayLsn: parseLsn(row[15]),
     isRestoring: row[16] === "t",
+    awaitsStream: row[17] === "t",
     applicationName: conninfo?.get("application_name") || receiver[1] || "walreceiver",
     mayDisconnect,
     configError,

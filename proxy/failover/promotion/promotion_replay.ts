@@ -19,6 +19,11 @@ export const blockedReplaySql = `SELECT pid, wait_event_type FROM pg_catalog.pg_
 export const isRestoringSql = `EXISTS (SELECT FROM pg_catalog.pg_stat_activity
   WHERE backend_type = 'startup' AND wait_event = 'RestoreCommand')`;
 
+/** Before PostgreSQL 13, this event meant that no WAL was available from any source. */
+export const awaitsStreamSql = `EXISTS (SELECT FROM pg_catalog.pg_stat_activity
+  WHERE backend_type = 'startup' AND wait_event = 'RecoveryWalStream'
+    AND pg_catalog.current_setting('server_version_num')::int >= 130000)`;
+
 const RESTORE_TIMEOUT_MS = 2000;
 const RESTORE_POLL_MS = 20;
 

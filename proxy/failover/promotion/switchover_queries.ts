@@ -10,14 +10,13 @@ import {
   SWITCHOVER_SETTINGS,
   type SwitchoverServer,
 } from "../../../core/failover/promotion/switchover.ts";
+import { PARTIAL_RECORD_BYTES } from "../../../core/failover/replication/stuck_replay.ts";
 import { literal } from "../../../core/sql/syntax/quoting.ts";
 import type { Backend } from "../../server/backend.ts";
 import { queryRows } from "../../server/backend_query.ts";
 
 /** Relative to the data directory. */
 const JOURNAL = "pgpool_switchover";
-/** Larger than nearly all WAL records. */
-const PARTIAL_RECORD_BYTES = 1024 * 1024;
 
 /** The control file lags after a promotion, so the timeline comes from the WAL file names. */
 const serverSql = `SELECT pg_catalog.pg_is_in_recovery(),

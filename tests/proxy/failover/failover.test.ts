@@ -82,6 +82,7 @@ class FailoverQueueFixture {
       leaderSince: () => this.leaderSince,
       follow: async (begins) => void this.output.push(begins ? "follow begins" : "follow ends"),
       drain: async () => ({ empty: true, release: () => {} }),
+      chooseCandidate: async (main) => main,
       catchUp: { check: async () => undefined, complete: async () => undefined },
       switchover: {
         prepare: () => this.prepared,

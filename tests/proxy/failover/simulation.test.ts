@@ -151,6 +151,7 @@ class Deps {
       leaderSince: () => undefined,
       follow: async () => {},
       drain: async () => ({ empty: true, release: () => {} }),
+      chooseCandidate: async (main) => main,
       catchUp: { check: async () => undefined, complete: async () => undefined },
       switchover: {
         prepare: async () => "not simulated",

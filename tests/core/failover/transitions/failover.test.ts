@@ -108,6 +108,7 @@ function received(
       case "await_others":
       case "check_catch_up":
       case "complete_catch_up":
+      case "choose_candidate":
       case "drain":
       case "prepare_switchover":
       case "execute_switchover":
