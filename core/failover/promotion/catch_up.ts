@@ -6,7 +6,7 @@ import type { SwitchoverNodes } from "./switchover.ts";
 export const CATCH_UP_TIMEOUT_MS = 4000;
 
 export type CatchUpRequest = SwitchoverNodes & {
-  /** A primary that does not respond is no reason for a refusal. */
+  /** A primary that is down or in recovery is no reason for a refusal. */
   readonly allowsFailedPrimary?: boolean;
 };
 

@@ -3,6 +3,7 @@
  * old primary writable, so this also verifies that writes have stopped. It needs no privileges.
  */
 
+import { BackendRefused } from "../../../core/auth/client.ts";
 import type { NodeId } from "../../../core/base/state.ts";
 import {
   CATCH_UP_TIMEOUT_MS,
@@ -27,6 +28,7 @@ import { promotionLogin } from "./promotion_queries.ts";
 
 const QUERY_TIMEOUT_MS = 3000;
 const POLL_MS = 20;
+const READ_ONLY_SQL_TRANSACTION = "25006";
 /** How long the primary must be free of writes. */
 const IDLE_MS = 200;
 /** A round that began later could time out on a standby that has no lag. */
@@ -105,8 +107,11 @@ export class CatchUp {
   }
 
   async #hasFailed(node: NodeId, error: unknown): Promise<boolean> {
-    if (error instanceof QueryFailed && error.node === node)
-      return ["refused", "failing"].includes(classifyFailure(error.cause));
+    if (error instanceof QueryFailed && error.node === node) {
+      const { cause } = error;
+      const isStandby = cause instanceof BackendRefused && cause.code === READ_ONLY_SQL_TRANSACTION;
+      return isStandby || ["refused", "failing"].includes(classifyFailure(cause));
+    }
     return await this.#on(node, writeMarker).then(
       () => false,
       (next: QueryFailed) => this.#hasFailed(node, next),

@@ -104,20 +104,18 @@ limitTest("a command starts once file descriptors are available", async () => {
   await using scope = new Scope();
   const primary = await Postgres.create(scope);
   const nodes = [primary, await primary.createStandby()];
-  const follow = script(scope, "follow");
-  const promote = `${primary.program("psql")} -h 127.0.0.1 -p %r -U ${superuser} -c "SELECT pg_promote()" test`;
-  const config = { workers: 1, failover_command: promote, follow_primary_command: follow.path };
+  const failover = script(scope, "failover");
+  const config = { workers: 1, failover_command: `${failover.path} %d` };
   await withPgpool(scope, nodes, config, async ({ pgpool }) => {
     const open = new Set(readdirSync(`/proc/${pgpool.pid}/fd`).map(Number));
     const free = Array.from({ length: 1024 }, (_, fd) => fd).filter((fd) => !open.has(fd));
     // Two descriptors are enough for the order, but not for the start of a command.
     await limitFiles(pgpool, free[2] ?? 0);
-    const detached = pcp(pgpool, "detach-node", "0");
+    const detached = pcp(pgpool, "detach-node", "1");
     await pgpool.logged(/a command cannot be started yet/);
     await limitFiles(pgpool, 1024);
     expect((await detached).stderr).toBe("");
-    await eventually(() => follow.calls() !== "");
-    expect(await nodes[1]?.isInRecovery()).toBe(false);
+    expect(await eventually(failover.calls, Boolean)).toBe("1\n");
   });
 });
 
