@@ -112,6 +112,10 @@ const programs: readonly Program[] = [
     words: ["rejoin"],
     ...lazyCommand(async () => (await import("./commands/rejoin.ts")).rejoinCommand),
   },
+  {
+    words: ["move"],
+    ...lazyCommand(async () => (await import("./commands/move.ts")).moveCommand),
+  },
   ...pcpPrograms,
   ...consoleNames.map((name) => ({
     words: ["pcp", name],

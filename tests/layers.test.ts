@@ -11,7 +11,7 @@ const ROOT = join(import.meta.dir, "..");
  */
 const LAYERS: Record<string, string> = {
   core: `base wire sql/syntax sql/rewrite sql/analysis/code sql/analysis log auth config/*
-    failover/* reports/* pcp`,
+    failover/* reports/* pcp move`,
   proxy: `util transport/* parser stats server/* auth/* failover/* routing/* catalog/* query_cache
     session/protocol session/statements session/router session/query_cache session/handler
     session/forwarding/* session/native/* session
@@ -19,7 +19,7 @@ const LAYERS: Record<string, string> = {
   pcp: `. http http/page`,
   watchdog: `protocol election lifecheck network host etcd .`,
   cmd: `cli server/process server/auth server/upgrade server/watchdog server/pause server
-    pcp setup rejoin commands demo .`,
+    pcp setup rejoin move commands demo .`,
 };
 
 const layers = Object.entries(LAYERS).flatMap(([top, names]) =>

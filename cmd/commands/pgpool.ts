@@ -155,7 +155,7 @@ export const pgpoolCommand: Command<typeof pgpoolFlags> = defineCommand({
     "[-f FILE] [-F FILE] [-a FILE] [-m MODE] stop",
     "[-f FILE] [-F FILE] [-a FILE] reload",
     "[-f FILE] [-F FILE] [-a FILE] [-k FILE] [--connect] [--files-only] check",
-    "serve|md5|enc|setup|install|install-functions|upgrade|pcp|console|watchdog|doctor|import|init|rejoin|version [OPTION]...",
+    "serve|md5|enc|setup|install|install-functions|upgrade|pcp|console|watchdog|doctor|import|init|rejoin|move|version [OPTION]...",
     "help [COMMAND]",
   ],
   flags: pgpoolFlags,
@@ -169,6 +169,7 @@ export const pgpoolCommand: Command<typeof pgpoolFlags> = defineCommand({
   stop       stop the server
   upgrade    restart without dropping clients
   rejoin     make an old primary or an empty directory a standby
+  move       move the clients to another cluster by logical replication
   import     convert a PgBouncer configuration
   md5, enc   hash or encrypt passwords for pcp.conf and pool_passwd
   setup      create a test cluster in the current directory
@@ -239,6 +240,7 @@ const commands = [
   "import",
   "init",
   "rejoin",
+  "move",
   "version",
   "help",
 ];

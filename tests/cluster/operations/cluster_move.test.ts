@@ -17,7 +17,6 @@ import {
   parse,
   pcpAdmin,
   RawClient,
-  repositoryRoot,
   Scope,
   superuser,
   sync,
@@ -207,17 +206,22 @@ async function runOrders(client: RawClient, acknowledged: string[], signal: Abor
 }
 
 upgradeTest(
-  "the guide's major upgrade and the way back lose no write, and no client sees an error",
+  "a major upgrade by pgpool move and the way back lose no write, and no client sees an error",
   async () => {
     await using own = new Scope();
-    const [settings, databases] = [{ wal_level: "logical" }, ["test", "crm"]];
+    const [settings, databases] = [
+      { wal_level: "logical", wal_retrieve_retry_interval: "200ms" },
+      ["test", "crm"],
+    ];
     const install = await findPostgres("conda-forge");
     const [from, to] = await Promise.all([
       Postgres.create(own, { settings, databases }),
-      Postgres.create(own, { settings, databases, install }),
+      Postgres.create(own, { settings, install }),
     ]);
     await from.sql(`CREATE TABLE orders (id serial PRIMARY KEY, note text);
-    CREATE SEQUENCE "Not used"; ALTER SEQUENCE "Not used" RESTART 50`);
+    CREATE SEQUENCE "Not used"; ALTER SEQUENCE "Not used" RESTART 50;
+    CREATE ROLE clerk; CREATE TABLE notes (id int PRIMARY KEY); INSERT INTO notes VALUES (1);
+    ALTER TABLE notes OWNER TO clerk, ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY`);
     await from.sql(
       "CREATE TABLE people (id serial PRIMARY KEY); INSERT INTO people DEFAULT VALUES",
       "crm",
@@ -245,25 +249,12 @@ upgradeTest(
     }
 
     const [first] = pgpools as [Pgpool];
-    const guide = readFileSync(join(repositoryRoot, "docs/moving.md"), "utf8");
-    const [environment = "", check = "", copy = "", switchOver = "", finish = ""] = [
-      ...guide.matchAll(/```sh\n(.*?)```/gs),
-    ].map(([, text]) => text);
-    writeFileSync(join(first.dir, "move.env"), environment);
     writeFileSync(join(first.dir, "pcppass"), "*:*:*:secret\n", { mode: 0o600 });
     const urlOf = ({ host, port }: Postgres) => `postgres://${superuser}@${host}:${port}`;
-    const runScript = async (script: string, source: Postgres, target: Postgres) => {
-      const command = `pgpool() { "${first.argv[0]}" "$@" -h ${first.host} -p ${first.pcpPort} -U admin; }`;
-      const env = {
-        FROM: urlOf(source),
-        TO: urlOf(target),
-        DATABASES: databases.join(" "),
-        PATH: `${from.install.bin}:/usr/bin:/bin`,
-        PCPPASSFILE: join(first.dir, "pcppass"),
-      };
-      return await mustRun(["bash", "-c", `${command}\n${script}`], {
-        env,
-        cwd: first.dir,
+    const move = (step: string, source: Postgres, target: Postgres) => {
+      const pcp = ["--peers", "-h", first.host, "-p", String(first.pcpPort), "-U", "admin"];
+      return mustRun([first.argv[0], "move", step, ...pcp, urlOf(source), urlOf(target)], {
+        env: { PGBIN: to.install.bin, PCPPASSFILE: join(first.dir, "pcppass") },
         deadlineMs: 120_000,
       });
     };
@@ -288,8 +279,11 @@ upgradeTest(
       Number(await server.value("SELECT max(id) FROM orders"));
 
     await withDiagnostics(pgpools, async () => {
-      expect(await runScript(check, from, to)).toBe("");
-      await whileLoaded(() => runScript(copy, from, to));
+      await from.sql(`CREATE TABLE totals (n int, twice int GENERATED ALWAYS AS (2 * n) STORED);
+        ALTER TABLE totals REPLICA IDENTITY FULL`);
+      await expect(move("check", from, to)).rejects.toThrow("FULL and a generated column");
+      await from.sql("DROP TABLE totals");
+      await whileLoaded(() => move("copy", from, to));
       setServers(first, newServers, 1);
       await first.pcp(["pause", "--peers"]);
       expect(await first.pcp(["reload_config", "--peers"])).toMatchObject({
@@ -298,7 +292,7 @@ upgradeTest(
       });
       await first.pcp(["resume", "--peers"]);
       for (const pgpool of pgpools) setServers(pgpool, newServers, 1);
-      await whileLoaded(() => runScript(switchOver, from, to));
+      await whileLoaded(() => move("switch", from, to));
       for (const pgpool of pgpools)
         expect(
           await pgpool.sql(
@@ -309,7 +303,7 @@ upgradeTest(
         { id: "2" },
       ]);
       for (const pgpool of pgpools) setServers(pgpool, oldServers);
-      await whileLoaded(() => runScript(switchOver, to, from));
+      await whileLoaded(() => move("switch", to, from));
       stop.abort();
       await load;
     });
@@ -320,7 +314,7 @@ upgradeTest(
     );
     await eventually(async () => (await lastIdOn(to)) === (await lastIdOn(from)));
     expect(await from.value("SELECT count(*) FROM people", "crm")).toBe("2");
-    await runScript(finish, to, from);
+    await move("finish", to, from);
     expect(
       await from.value("SELECT count(*) FROM pg_replication_slots WHERE slot_type = 'logical'"),
     ).toBe("0");

@@ -1,0 +1,127 @@
+/** The publication, subscription and slot of one database, in either direction. */
+
+import { randomUUID } from "node:crypto";
+import { setTimeout as delay } from "node:timers/promises";
+import { formatConninfo } from "../../core/failover/servers/conninfo.ts";
+import type { TableFacts } from "../../core/move/facts.ts";
+import { literal } from "../../core/sql/syntax/quoting.ts";
+import {
+  HAS_USER_DATA,
+  IN_THIS_DATABASE,
+  OWN_SUBSCRIPTION,
+  qualifiedName,
+  readState,
+  USER_RELATIONS,
+} from "./inventory.ts";
+import type { Session } from "./session.ts";
+
+const SLOT_NAME = `'pgpool_move_' || ${IN_THIS_DATABASE}`;
+/** File names would refer to this host, not to the subscriber's. */
+const SUBSCRIPTION_OPTIONS = ["host", "port", "user", "password", "sslmode", "channel_binding"];
+const SEQUENCES_PER_QUERY = 200;
+
+/** With FOR ALL TABLES, a table created later without a replica identity would reject updates. */
+export async function publish(session: Session, tables: readonly TableFacts[]): Promise<void> {
+  if (!(await session.test("EXISTS (SELECT FROM pg_publication WHERE pubname = 'pgpool_move')")))
+    await session.rows("CREATE PUBLICATION pgpool_move FOR TABLE pgpool_move.markers");
+  for (const { name } of tables)
+    await session.rows(`ALTER PUBLICATION pgpool_move ADD TABLE ONLY ${name}`);
+}
+
+export async function unpublish(session: Session): Promise<void> {
+  await dropSlot(session);
+  await session.rows("DROP PUBLICATION IF EXISTS pgpool_move");
+}
+
+/** With `copiesData` off, the subscription is created disabled, and retains changes from now on. */
+export async function subscribe(
+  subscriber: Session,
+  publisher: Session,
+  { copiesData, tables }: { readonly copiesData: boolean; readonly tables: readonly TableFacts[] },
+): Promise<void> {
+  await dropSlot(publisher); // an interrupted command may have left it
+  const options = [...publisher.endpoint.conninfo].filter(([name]) =>
+    SUBSCRIPTION_OPTIONS.includes(name),
+  );
+  const conninfo = formatConninfo(new Map([...options, ["dbname", publisher.database]]));
+  // From PostgreSQL 16 on, changes are applied as the table's owner, which fails under its policies.
+  const bypassesPolicies =
+    tables.some(({ forcesRowSecurity }) => forcesRowSecurity) &&
+    (await subscriber.test("current_setting('server_version_num')::int >= 160000"));
+  await subscriber.rows(`CREATE SUBSCRIPTION pgpool_move CONNECTION ${literal(conninfo)} PUBLICATION pgpool_move
+    WITH (slot_name = ${await publisher.value(`SELECT ${SLOT_NAME}`)}, copy_data = ${copiesData},
+      enabled = ${copiesData}${bypassesPolicies ? ", run_as_owner = true" : ""})`);
+}
+
+/** Needs no connection to the publisher, and so leaves the slot. */
+export async function unsubscribe(session: Session): Promise<void> {
+  if ((await readState(session)).subscription === "none") return;
+  await session.rows(`ALTER SUBSCRIPTION pgpool_move DISABLE;
+    ALTER SUBSCRIPTION pgpool_move SET (slot_name = NONE); DROP SUBSCRIPTION pgpool_move`);
+}
+
+const dropSlot = (publisher: Session): Promise<void> =>
+  dropSlots(publisher, `slot_name = ${SLOT_NAME}`);
+
+/** The slots of initial table copies remain if their subscription is dropped meanwhile. */
+export async function stopReplication(
+  subscriber: Session,
+  publisher: Session | undefined,
+): Promise<void> {
+  const prefix = await subscriber.value(
+    `SELECT format('pg_%s_sync_', oid) FROM ${OWN_SUBSCRIPTION}`,
+  );
+  await unsubscribe(subscriber);
+  if (publisher === undefined || prefix === "") return;
+  await dropSlots(
+    publisher,
+    `database = current_database() AND starts_with(slot_name, '${prefix}')`,
+  );
+}
+
+async function dropSlots(publisher: Session, condition: string): Promise<void> {
+  const slots = `pg_replication_slots WHERE ${condition}`;
+  while (await publisher.test(`count(pg_terminate_backend(active_pid)) > 0 FROM ${slots}`))
+    await delay(10);
+  await publisher.rows(`SELECT pg_drop_replication_slot(slot_name) FROM ${slots}`);
+}
+
+/** Transactions are applied in commit order, so the arrival of a marker proves that of all earlier ones. */
+export async function catchUp(publisher: Session, subscriber: Session): Promise<void> {
+  const token = literal(randomUUID());
+  await publisher.rows(`INSERT INTO pgpool_move.markers VALUES (${token})`);
+  while (
+    !(await subscriber.test(`EXISTS (SELECT FROM pgpool_move.markers WHERE token = ${token})`))
+  )
+    await delay(10);
+}
+
+export async function copySequences(from: Session, to: Session): Promise<void> {
+  const rows = await from.rows(
+    `SELECT n.nspname, c.relname FROM ${USER_RELATIONS} WHERE c.relkind = 'S' AND ${HAS_USER_DATA}`,
+  );
+  const names = rows.map(qualifiedName);
+  while (names.length > 0) {
+    const queries = names
+      .splice(0, SEQUENCES_PER_QUERY)
+      .map((name) => `SELECT ${literal(name)}, last_value, is_called FROM ${name}`);
+    const values = (await from.rows(queries.join(" UNION ALL "))).map(
+      (row) => `(${row.map(literal)})`,
+    );
+    await to.rows(`SELECT setval(name::regclass, value::int8, is_called::bool)
+      FROM (VALUES ${values}) sequences (name, value, is_called)`);
+  }
+}
+
+/** Each one follows the views that it reads. */
+const MATERIALIZED_VIEWS_SQL = `WITH RECURSIVE reads (view, relation, depth) AS (
+    SELECT oid, oid, 0 FROM pg_class WHERE relkind = 'm' AND relispopulated
+    UNION SELECT view, refobjid, depth + 1 FROM reads JOIN pg_rewrite r ON ev_class = relation AND ev_type = '1'
+      JOIN pg_depend ON classid = r.tableoid AND objid = r.oid AND refclassid = 'pg_class'::regclass AND refobjid <> relation
+    WHERE depth < 100)
+  SELECT n.nspname, c.relname FROM ${USER_RELATIONS} JOIN reads ON view = c.oid GROUP BY 1, 2 ORDER BY max(depth)`;
+
+export async function refreshMaterializedViews(from: Session, to: Session): Promise<void> {
+  for (const row of await from.rows(MATERIALIZED_VIEWS_SQL))
+    await to.rows(`REFRESH MATERIALIZED VIEW ${qualifiedName(row)}`);
+}

@@ -1,0 +1,113 @@
+/** Copies roles, databases and schemas with PostgreSQL's programs. */
+
+import { execFileSync } from "node:child_process";
+import { mkdtempSync, readFileSync, rmSync, writeFileSync } from "node:fs";
+import { tmpdir } from "node:os";
+import { delimiter, join } from "node:path";
+import type { MoveFacts } from "../../core/move/facts.ts";
+import { quoteName } from "../../core/sql/syntax/quoting.ts";
+import { entriesOf } from "../rejoin/files.ts";
+import { Programs } from "../rejoin/programs.ts";
+import { canRun } from "../setup/owner.ts";
+import type { Job } from "./job.ts";
+import { type Endpoint, MoveFailed } from "./session.ts";
+
+const PROGRAMS = ["pg_dump", "pg_dumpall", "pg_restore", "psql"];
+/** Dumps are in the server's encoding. This one preserves their bytes. */
+const RAW = "latin1";
+
+/** pg_dump cannot read a newer server, and its output may not load into an older one. */
+export function findDumpPrograms(given: string | undefined, { source, target }: MoveFacts): string {
+  const { PGBIN = "", PATH = "" } = process.env;
+  const packaged = [
+    ...entriesOf("/usr/lib/postgresql").map((name) => `/usr/lib/postgresql/${name}/bin`),
+    ...entriesOf("/usr").flatMap((name) => (name.startsWith("pgsql-") ? `/usr/${name}/bin` : [])),
+  ];
+  const [best] = (given === undefined ? [PGBIN, ...packaged, ...PATH.split(delimiter)] : [given])
+    .filter((bin) => bin.startsWith("/") && PROGRAMS.every((name) => canRun(join(bin, name))))
+    .map((bin) => ({ bin, major: dumpMajor(bin) }))
+    .filter(({ major }) => major >= source.major && major <= Math.max(source.major, target.major))
+    .toSorted((one, other) => other.major - one.major);
+  if (best !== undefined) return best.bin;
+  throw new MoveFailed(`could not find the client programs of PostgreSQL ${target.major}`, {
+    hint: `Set --bindir to the directory that contains ${PROGRAMS.join(", ")}.`,
+  });
+}
+
+function dumpMajor(bin: string): number {
+  try {
+    const version = execFileSync(join(bin, "pg_dump"), ["--version"], { encoding: "utf8" });
+    return Number(/\(PostgreSQL\) (\d+)/.exec(version)?.[1]);
+  } catch {
+    return 0; // Debian's wrapper fails if no version is installed
+  }
+}
+
+export class SchemaCopier implements Disposable {
+  readonly #job: Job;
+  readonly #programs: Programs;
+  readonly #directory = mkdtempSync(join(tmpdir(), "pgpool-move-"));
+
+  constructor(job: Job, bindir: string) {
+    this.#job = job;
+    this.#programs = new Programs(bindir, job.signal);
+  }
+
+  /** Existing roles keep their passwords and attributes, since one of them is in the target's URL. */
+  async copyRoles(existing: readonly string[]): Promise<void> {
+    const { source } = this.#job.options;
+    const file = join(this.#directory, "roles.sql");
+    const database = source.conninfo.get("dbname") ?? "";
+    const args = ["--roles-only", "--quote-all-identifiers", "-w", "-l", database, "-f", file];
+    await this.#programs.run("pg_dumpall", args, serverOption(source));
+    const prefixes = existing
+      .map((role) => Buffer.from(quoteName(role)).toString(RAW))
+      .flatMap((role) => [`CREATE ROLE ${role};`, `ALTER ROLE ${role} WITH `]);
+    removeLines(file, prefixes);
+    await this.#load(file, ["--single-transaction"]);
+  }
+
+  /** Also copies the database's settings and privileges. The schema is loaded in one transaction. */
+  async copyDatabase(name: string, exists: boolean): Promise<void> {
+    const { source, target } = this.#job.options;
+    const [dump = "", list = "", script = ""] = ["dump", "list", "database.sql"].map((file) =>
+      join(this.#directory, file),
+    );
+    const args = ["--schema-only", "--create", "--no-subscriptions", "-w", "-Fc", "-f", dump];
+    await this.#programs.run("pg_dump", args, serverOption(source, name));
+    const entries = await this.#programs.run("pg_restore", ["--create", "--list", dump]);
+    const isOfDatabase = (entry: string) =>
+      /^\d+; \d+ \d+ (DATABASE |(ACL|COMMENT) - DATABASE )/.test(entry);
+    writeFileSync(list, `${entries.filter(isOfDatabase).join("\n")}\n`);
+    await this.#programs.run("pg_restore", ["--create", "-L", list, "-f", script, dump]);
+    if (exists) removeLines(script, ["CREATE DATABASE "]);
+    await this.#load(script, []);
+    await this.#programs.run(
+      "pg_restore",
+      ["--single-transaction", "-w", dump],
+      serverOption(target, name),
+    );
+  }
+
+  async #load(file: string, options: readonly string[]): Promise<void> {
+    const args = ["-Xqw", "-v", "ON_ERROR_STOP=1", ...options, "-f", file];
+    await this.#programs.run("psql", args, serverOption(this.#job.options.target));
+  }
+
+  [Symbol.dispose](): void {
+    rmSync(this.#directory, { recursive: true, force: true });
+  }
+}
+
+const serverOption = ({ conninfo }: Endpoint, database?: string) => ({
+  server: {
+    option: "--dbname",
+    conninfo: database === undefined ? conninfo : new Map(conninfo).set("dbname", database),
+  },
+});
+
+function removeLines(file: string, prefixes: readonly string[]): void {
+  const lines = readFileSync(file, RAW).split("\n");
+  const kept = lines.filter((line) => !prefixes.some((prefix) => line.startsWith(prefix)));
+  writeFileSync(file, kept.join("\n"), RAW);
+}

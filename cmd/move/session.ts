@@ -1,0 +1,170 @@
+/** The connections of `pgpool move` to a primary: one session per database. */
+
+import { PgpoolError } from "../../core/base/errors.ts";
+import type { Conninfo } from "../../core/failover/servers/conninfo.ts";
+import { literal } from "../../core/sql/syntax/quoting.ts";
+import { SqlClient, SqlError } from "../cli/sql_client.ts";
+import { tlsFromEnvironment } from "../cli/sql_tls.ts";
+
+export class MoveFailed extends PgpoolError {}
+
+/** Lets a superuser's session write to a fenced database. */
+export const BYPASS_SETTING = "pgpool_move.bypass";
+/** An arbitrary advisory lock key, which excludes concurrent moves. */
+const LOCK_KEY = "8099284212367191413";
+
+/** Parameters that a server does not have are skipped. */
+const SETTINGS = {
+  search_path: "pg_catalog",
+  default_transaction_read_only: "off",
+  default_transaction_isolation: "read committed",
+  synchronous_commit: "on",
+  // Clients queue behind a lock request. Autovacuum yields after one second.
+  lock_timeout: "2s",
+  statement_timeout: "0",
+  transaction_timeout: "0",
+  idle_session_timeout: "0",
+  client_connection_check_interval: "1s",
+};
+
+const TLS_VARIABLES = {
+  sslmode: "PGSSLMODE",
+  sslrootcert: "PGSSLROOTCERT",
+  sslcrl: "PGSSLCRL",
+  sslcert: "PGSSLCERT",
+  sslkey: "PGSSLKEY",
+};
+
+export type Endpoint = { readonly side: "source" | "target"; readonly conninfo: Conninfo };
+
+export class Session {
+  readonly endpoint: Endpoint;
+  readonly database: string;
+  readonly signal: AbortSignal;
+  readonly #client: SqlClient;
+  #pid = "";
+
+  private constructor(
+    endpoint: Endpoint,
+    database: string,
+    client: SqlClient,
+    signal: AbortSignal,
+  ) {
+    this.endpoint = endpoint;
+    this.database = database;
+    this.signal = signal;
+    this.#client = client;
+  }
+
+  static async open(endpoint: Endpoint, database: string, signal: AbortSignal): Promise<Session> {
+    const client = await unlessAborted(connect(endpoint, database), signal);
+    const session = new Session(endpoint, database, client, signal);
+    try {
+      await session.#configure();
+      return session;
+    } catch (error) {
+      session.close();
+      throw error;
+    }
+  }
+
+  async #configure(): Promise<void> {
+    if (await this.accepts("SHOW pool_version"))
+      throw new MoveFailed(`the ${this.endpoint.side} is a pgpool`, {
+        hint: "Specify the primary.",
+      });
+    const values = Object.entries(SETTINGS).map((pair) => `(${pair.map(literal)})`);
+    await this.rows(`SELECT pg_catalog.set_config(name, value, false)
+      FROM (VALUES ${values}) wanted (name, value) JOIN pg_catalog.pg_settings USING (name)`);
+    await this.rows(`SET ${BYPASS_SETTING} = on`);
+    this.#pid = await this.value("SELECT pg_backend_pid()");
+  }
+
+  async lock(): Promise<void> {
+    if (await this.test(`pg_try_advisory_lock(${LOCK_KEY})`)) return;
+    throw new MoveFailed(`another "pgpool move" is running on the ${this.endpoint.side}`);
+  }
+
+  /** A new session. The lock ensures that a statement of this one cannot commit later. */
+  async reopen(signal: AbortSignal): Promise<Session> {
+    this.close();
+    const next = await Session.open(this.endpoint, this.database, signal);
+    await next.rows(`SELECT pg_terminate_backend(pid) FROM pg_stat_activity
+      WHERE pid = ${this.#pid} AND pid <> pg_backend_pid() AND application_name = 'pgpool move'`);
+    await next.rows(`SELECT pg_advisory_lock(${LOCK_KEY})`);
+    return next;
+  }
+
+  /** NULL is returned as an empty string. */
+  async rows(sql: string): Promise<string[][]> {
+    this.signal.throwIfAborted();
+    try {
+      const { rows } = await unlessAborted(this.#client.query(sql), this.signal);
+      return rows.map((row) => row.map((value) => value ?? ""));
+    } catch (error) {
+      this.signal.throwIfAborted();
+      throw failure(
+        `a query failed in database "${this.database}" on the ${this.endpoint.side}`,
+        error,
+      );
+    }
+  }
+
+  async column(sql: string): Promise<string[]> {
+    return (await this.rows(sql)).map(([value = ""]) => value);
+  }
+
+  async value(sql: string): Promise<string> {
+    return (await this.column(sql))[0] ?? "";
+  }
+
+  async test(condition: string): Promise<boolean> {
+    return (await this.value(`SELECT ${condition}`)) === "t";
+  }
+
+  /** False if the statement fails with an error of class 42, such as an undefined operator. */
+  async accepts(sql: string): Promise<boolean> {
+    try {
+      await this.rows(sql);
+      return true;
+    } catch (error) {
+      const { cause } = error as Error;
+      if (cause instanceof SqlError && cause.sqlstate.startsWith("42")) return false;
+      throw error;
+    }
+  }
+
+  close(): void {
+    this.#client.close();
+  }
+}
+
+async function connect({ side, conninfo }: Endpoint, database: string): Promise<SqlClient> {
+  const env = { ...process.env };
+  for (const [option, name] of Object.entries(TLS_VARIABLES))
+    env[name] = conninfo.get(option) ?? env[name];
+  const [host = "", port, user = "", password] = ["host", "port", "user", "password"].map((name) =>
+    conninfo.get(name),
+  );
+  const target = host.startsWith("/")
+    ? { path: `${host}/.s.PGSQL.${port}` }
+    : { host, port: Number(port), tls: tlsFromEnvironment(env) };
+  const login = { user, password, database, applicationName: "pgpool move" };
+  return await SqlClient.connect(target, login).catch((error: unknown) => {
+    throw failure(`could not connect to database "${database}" on the ${side}`, error);
+  });
+}
+
+function failure(message: string, cause: unknown): MoveFailed {
+  const detail = cause instanceof PgpoolError ? cause.detail : undefined;
+  return new MoveFailed(`${message}: ${(cause as Error).message}`, { detail, cause });
+}
+
+export function unlessAborted<T>(work: Promise<T>, signal: AbortSignal): Promise<T> {
+  const { promise, resolve, reject } = Promise.withResolvers<T>();
+  const abort = () => reject(signal.reason);
+  signal.addEventListener("abort", abort);
+  if (signal.aborted) abort();
+  work.then(resolve, reject);
+  return promise.finally(() => signal.removeEventListener("abort", abort));
+}

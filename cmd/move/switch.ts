@@ -1,0 +1,281 @@
+/**
+ * `pgpool move switch`. Both clusters are fenced while pgpool reloads. Before that a failure returns
+ * to the source; afterwards the switch can only be completed.
+ */
+
+import { switchProblems, tablesToMove } from "../../core/move/checks.ts";
+import type { MoveFacts } from "../../core/move/facts.ts";
+import { phaseOf } from "../../core/move/phase.ts";
+import { commandText } from "../../core/reports/console/command.ts";
+import { installTriggers, setFenced, waitForWriters } from "./fence.ts";
+import { type Job, type Link, withHint } from "./job.ts";
+import {
+  catchUp,
+  copySequences,
+  publish,
+  refreshMaterializedViews,
+  subscribe,
+  unpublish,
+  unsubscribe,
+} from "./replication.ts";
+import { MoveFailed, type Session } from "./session.ts";
+
+export type SwitchOptions = {
+  /** Runs a console command on pgpool. Aborting cancels a pending PAUSE. */
+  readonly execute: (command: string, signal?: AbortSignal) => Promise<void>;
+  readonly peers: boolean;
+  readonly timeoutSeconds: number;
+};
+
+/** The rest of the pause is left for the reload or the rollback. */
+const PAUSE_SHARE = 0.8;
+const ROLLBACK_TIMEOUT_MS = 30_000;
+const RUN_AGAIN = "Correct the cause, and run this command again.";
+
+export async function switchClusters(job: Job, options: SwitchOptions): Promise<string> {
+  await job.lockSource();
+  const facts = await job.readFacts();
+  const phase = phaseOf(facts.databases);
+  if (phase === "preparing") {
+    job.requireNone(switchProblems(facts));
+    throw new MoveFailed("replication has not started", { hint: 'Run "pgpool move copy".' });
+  }
+  const links: Link[] = [];
+  for (const { name } of facts.databases) links.push(await job.link(name));
+  const operation = new Switch(job, facts, links, options);
+  if (phase === "switched") {
+    await operation.requireOnTarget();
+    return "clients already use the target";
+  }
+  await (phase === "committed" ? operation.resumeCommitted() : operation.run());
+  return 'clients use the target; run "pgpool move finish" when you no longer need to go back';
+}
+
+class Switch {
+  readonly #job: Job;
+  readonly #facts: MoveFacts;
+  readonly #links: readonly Link[];
+  readonly #options: SwitchOptions;
+  #mayBePaused = false;
+  #isCommitted = false;
+  /** For the message of a timeout. */
+  #step = "";
+
+  constructor(job: Job, facts: MoveFacts, links: readonly Link[], options: SwitchOptions) {
+    this.#job = job;
+    this.#facts = facts;
+    this.#links = links;
+    this.#options = options;
+  }
+
+  async run(): Promise<void> {
+    const { timeoutSeconds } = this.#options;
+    let reloadFailure: unknown;
+    try {
+      await this.#prepare();
+      await this.#within(timeoutSeconds * PAUSE_SHARE, () => this.#pauseAndFence());
+      await this.#job.uninterruptibly(async () => {
+        reloadFailure = await this.#reload();
+        await this.#openTarget();
+      });
+    } catch (error) {
+      throw this.#isCommitted ? error : withHint(error, await this.#rollBack());
+    }
+    await this.#startReverseReplication();
+    if (reloadFailure === undefined) return;
+    throw withHint(
+      reloadFailure,
+      "The switch is complete, but a pgpool that has not reloaded rejects writes. Run PAUSE, RELOAD and RESUME there.",
+    );
+  }
+
+  async resumeCommitted(): Promise<void> {
+    await this.requireOnTarget();
+    this.#mayBePaused = true;
+    await this.#job.uninterruptibly(() => this.#openTarget());
+    await this.#startReverseReplication();
+  }
+
+  requireOnTarget(): Promise<void> {
+    const { serverId } = this.#facts.target;
+    return this.#options.execute(`CHECK_MOVE ${serverId} ${serverId}`);
+  }
+
+  /** Does everything that needs no pause. */
+  async #prepare(): Promise<void> {
+    const { source, target, databases } = this.#facts;
+    // A command that was killed may have left the source fenced.
+    await this.#forEach(async (link) => {
+      await unsubscribe(link.source);
+      await setFenced(link.source, false);
+      await unpublish(link.target);
+    });
+    this.#job.requireNone(switchProblems(this.#facts));
+    await this.#checkPgpool(source.serverId, target.serverId);
+    this.#begin("installing the triggers of the fence");
+    await this.#forEach(async (link, at) => {
+      await installTriggers(link.source);
+      await installTriggers(link.target);
+      const pair = databases[at];
+      if (pair !== undefined) await publish(link.target, tablesToMove(pair.source));
+    });
+    await this.#within(this.#options.timeoutSeconds, () => this.#catchUp());
+    this.#begin("refreshing materialized views");
+    await this.#forEach((link) => refreshMaterializedViews(link.source, link.target));
+    await this.#within(this.#options.timeoutSeconds, () => this.#catchUp());
+  }
+
+  async #pauseAndFence(): Promise<void> {
+    const { execute, peers, timeoutSeconds } = this.#options;
+    this.#begin("pausing clients");
+    try {
+      await execute(
+        commandText("PAUSE", { duration: `${timeoutSeconds}s`, peers }),
+        this.#job.signal,
+      );
+      this.#mayBePaused = true;
+    } catch (error) {
+      // If pgpool refused, any pause is somebody else's.
+      this.#mayBePaused = this.#job.signal.aborted;
+      throw error;
+    }
+    this.#begin("fencing the source and waiting for its open transactions");
+    await this.#forEach(async ({ source }) => {
+      await setFenced(source, true);
+      await waitForWriters(source);
+    });
+    // Only now is the schema final.
+    const facts = await this.#job.readFacts();
+    this.#job.requireNone(switchProblems(facts));
+    this.#requireSameTables(facts);
+    await this.#forEach(async ({ source }) => {
+      await installTriggers(source); // a migration may have disabled one
+      await waitForWriters(source);
+    });
+    await this.#catchUp();
+    this.#begin("copying sequences and preparing the reverse replication");
+    await this.#forEach(async ({ source, target }, at) => {
+      await copySequences(source, target);
+      const tables = facts.databases[at]?.source.tables ?? [];
+      await subscribe(source, target, { copiesData: false, tables });
+    });
+    await this.#checkPgpool(facts.source.serverId, facts.target.serverId);
+  }
+
+  /** The reverse publication was made from the earlier facts. */
+  #requireSameTables(facts: MoveFacts): void {
+    const tablesOf = ({ databases }: MoveFacts) =>
+      JSON.stringify(
+        databases.map(({ name, source }) => [
+          name,
+          tablesToMove(source).map((table) => table.name),
+        ]),
+      );
+    if (tablesOf(facts) !== tablesOf(this.#facts))
+      throw new MoveFailed("a table or database was added or dropped during the switch");
+  }
+
+  /** Rejects if the reload failed here. Resolves to an error if some pgpool may have stayed. */
+  async #reload(): Promise<unknown> {
+    const { execute, peers } = this.#options;
+    this.#begin("reloading pgpool");
+    const errorOf = (work: Promise<void>) => work.catch((error: unknown) => error);
+    const reloadError = await errorOf(execute(commandText("RELOAD", { peers })));
+    const checkError = await errorOf(this.requireOnTarget());
+    // Peers reload only after this pgpool has.
+    if (reloadError !== undefined && checkError !== undefined) throw reloadError;
+    return reloadError ?? checkError;
+  }
+
+  async #openTarget(): Promise<void> {
+    this.#isCommitted = true;
+    try {
+      await this.#forEach(async ({ target }) => {
+        await unsubscribe(target);
+        await setFenced(target, false);
+      });
+    } catch (error) {
+      throw withHint(
+        error,
+        `Clients use the target, which has all rows but may reject writes. ${RUN_AGAIN}`,
+      );
+    } finally {
+      await this.#resume();
+    }
+  }
+
+  async #startReverseReplication(): Promise<void> {
+    try {
+      await this.#forEach(async ({ source }) => {
+        await unpublish(source);
+        await source.rows("ALTER SUBSCRIPTION pgpool_move ENABLE");
+      });
+    } catch (error) {
+      throw withHint(
+        error,
+        `Clients use the target, but it does not replicate to the source yet. ${RUN_AGAIN}`,
+      );
+    }
+  }
+
+  /** Uses new sessions, since the others may be broken or interrupted. Resolves to a hint. */
+  async #rollBack(): Promise<string> {
+    const signal = AbortSignal.timeout(ROLLBACK_TIMEOUT_MS);
+    const undo = async (side: keyof Link, work: (session: Session) => Promise<void>) => {
+      const results = await Promise.allSettled(
+        this.#links.map(async (link) => {
+          const session = await link[side].reopen(signal);
+          await work(session).finally(() => session.close());
+        }),
+      );
+      const failures = results.filter((result) => result.status === "rejected");
+      for (const { reason } of failures)
+        this.#job.options.warn(`WARNING:  ${(reason as Error).message}`);
+      return failures.length === 0;
+    };
+    const isWritable = await undo("source", async (source) => {
+      await setFenced(source, false);
+      await unsubscribe(source);
+    });
+    await this.#resume();
+    await undo("target", unpublish);
+    return isWritable
+      ? `The switch was canceled: the source has all rows and accepts writes. ${RUN_AGAIN}`
+      : `The source has all rows, but may reject writes. ${RUN_AGAIN}`;
+  }
+
+  async #resume(): Promise<void> {
+    if (!this.#mayBePaused) return;
+    const { execute, peers } = this.#options;
+    this.#begin("resuming clients");
+    await execute(commandText("RESUME", { peers })).catch((error: Error) =>
+      this.#job.options.warn(`WARNING:  ${error.message}`),
+    );
+  }
+
+  async #checkPgpool(from: string, to: string): Promise<void> {
+    await this.#options.execute(`CHECK_MOVE ${from} ${to}`, this.#job.signal);
+  }
+
+  async #catchUp(): Promise<void> {
+    this.#begin("waiting for the target to apply all changes");
+    await this.#forEach(({ source, target }) => catchUp(source, target));
+  }
+
+  /** Waits for all databases even after a failure, so that nothing runs during the rollback. */
+  async #forEach(work: (link: Link, at: number) => Promise<void>): Promise<void> {
+    for (const result of await Promise.allSettled(this.#links.map(work)))
+      if (result.status === "rejected") throw result.reason;
+  }
+
+  #begin(step: string): void {
+    this.#step = step;
+    this.#job.options.print(step);
+  }
+
+  async #within(seconds: number, work: () => Promise<void>): Promise<void> {
+    const expire = () => this.#job.interrupt(new MoveFailed(`timed out while ${this.#step}`));
+    const timer = setTimeout(expire, seconds * 1000);
+    await work().finally(() => clearTimeout(timer));
+  }
+}

@@ -1,0 +1,198 @@
+/** Finds the reasons why a move would lose data or disturb production. Each is one line for the operator. */
+
+import type {
+  Capacity,
+  ClusterFacts,
+  DatabaseFacts,
+  DatabasePair,
+  MoveFacts,
+  TableFacts,
+} from "./facts.ts";
+
+/** From this version on, a replica identity must not contain unpublished generated columns. */
+const GENERATED_IDENTITY_MAJOR = 18;
+
+export const tablesToMove = ({ tables }: DatabaseFacts): readonly TableFacts[] =>
+  tables.filter(({ isExtensionDefault }) => !isExtensionDefault);
+
+const byName = (database: DatabaseFacts | undefined) =>
+  new Map(database?.tables.map((table) => [table.name, table]));
+
+/** The tables that lack either the publication or the subscription. */
+export function unreplicatedTables(source: DatabaseFacts, target: DatabaseFacts | undefined) {
+  const copies = byName(target);
+  return tablesToMove(source).filter(
+    ({ name, isPublished }) =>
+      !isPublished || (copies.get(name)?.subscription ?? "none") === "none",
+  );
+}
+
+/** Before the first copy these are all tables, so that exchanged URLs cannot fence production. */
+export function tablesToBeEmpty(source: DatabaseFacts, target: DatabaseFacts): readonly string[] {
+  const copies = byName(target);
+  const all = target.subscription === "none" ? tablesToMove(target) : [];
+  const names = [...unreplicatedTables(source, target), ...all].map(({ name }) => name);
+  return [...new Set(names)].filter((name) => copies.has(name));
+}
+
+/** An existing schema is kept, so that the operator can load it beforehand. */
+export const needsSchema = (target: DatabaseFacts | undefined): boolean =>
+  target === undefined || (!target.isPrepared && tablesToMove(target).length === 0);
+
+export const missingRoles = ({ source, target }: MoveFacts): readonly string[] =>
+  source.roles.filter((role) => !target.roles.includes(role));
+
+/** What prevents `pgpool move copy`. */
+export function copyProblems(facts: MoveFacts): readonly string[] {
+  const { source, target, databases } = facts;
+  if (source.serverId === target.serverId)
+    return ["The source and the target are the same server."];
+  const isCopying = databases.some(
+    (each) => unreplicatedTables(each.source, each.target).length > 0,
+  );
+  // The initial copy of a table needs a worker and a slot of its own.
+  const forward = databases.length + Number(isCopying);
+  const major = Math.max(source.major, target.major);
+  return [
+    ...clusterProblems("source", source, { publisher: forward, subscriber: databases.length }),
+    ...clusterProblems("target", target, { publisher: databases.length, subscriber: forward }),
+    ...databases.flatMap((pair) => inDatabase(pair, databaseProblems(pair, target, major))),
+  ];
+}
+
+/** What prevents `pgpool move switch`. */
+export function switchProblems(facts: MoveFacts): readonly string[] {
+  return [
+    ...copyProblems(facts),
+    ...missingRoles(facts).map(
+      (role) => `Role "${role}" does not exist on the target. ${RUN_COPY}`,
+    ),
+    ...facts.databases.flatMap((pair) => inDatabase(pair, replicationProblems(pair))),
+  ];
+}
+
+const RUN_COPY = 'Run "pgpool move copy".';
+
+const inDatabase = ({ name }: DatabasePair, problems: readonly string[]) =>
+  problems.map((problem) => `Database "${name}": ${problem}`);
+
+const when = (condition: boolean, problem: string): string[] => (condition ? [problem] : []);
+
+/** Each cluster is a publisher and a subscriber, since the switch reverses the replication. */
+function clusterProblems(
+  side: string,
+  cluster: ClusterFacts,
+  needs: { readonly publisher: number; readonly subscriber: number },
+): readonly string[] {
+  const shortages = (capacities: readonly Capacity[], needed: number) =>
+    capacities.map(({ parameter, free }) => ({ parameter, lack: needed - free }));
+  const lacks = Map.groupBy(
+    [
+      ...shortages(cluster.publisherCapacity, needs.publisher),
+      ...shortages(cluster.subscriberCapacity, needs.subscriber),
+    ].filter(({ lack }) => lack > 0),
+    ({ parameter }) => parameter,
+  );
+  return [
+    ...when(cluster.inRecovery, `The ${side} is a standby. Specify the primary.`),
+    ...when(cluster.walLevel !== "logical", `The ${side} needs wal_level = logical.`),
+    ...when(
+      cluster.synchronousStandbyNames.includes("*"),
+      `On the ${side}, synchronous_standby_names contains *, so commits could wait for the subscriber instead of a standby. List the standbys by name.`,
+    ),
+    ...[...lacks].map(
+      ([parameter, found]) =>
+        `Increase ${parameter} on the ${side} by at least ${Math.max(...found.map(({ lack }) => lack))}.`,
+    ),
+  ];
+}
+
+function databaseProblems(pair: DatabasePair, cluster: ClusterFacts, major: number): string[] {
+  const { source, target, populated } = pair;
+  const unavailable = source.extensions.filter(
+    (name) => !cluster.availableExtensions.includes(name),
+  );
+  return [
+    ...when(
+      source.hasLargeObjects,
+      "large objects are not replicated. Convert them to bytea, or remove them.",
+    ),
+    ...source.otherSubscriptions.map(
+      (name) => `subscription "${name}" would keep writing to the source. Drop it.`,
+    ),
+    ...when(
+      target?.subscription === "disabled",
+      "subscription pgpool_move is disabled on the target. Complete the interrupted switch, or enable it.",
+    ),
+    ...unavailable.map((name) => `extension "${name}" is not available on the target. Install it.`),
+    ...tablesToMove(source).flatMap((table) => aboutTable(table, tableProblem(table, major))),
+    ...populated.map(
+      (name) => `table ${name} has rows on the target that were not replicated. Truncate it there.`,
+    ),
+    ...(target === undefined || needsSchema(target) ? [] : schemaProblems(source, target, major)),
+  ];
+}
+
+const aboutTable = ({ name }: TableFacts, problem: string | undefined, where = "") =>
+  problem === undefined ? [] : [`table ${name}${where} ${problem}`];
+
+/** Why the table cannot be replicated, or would reject UPDATE and DELETE once it is published. */
+export function tableProblem(table: TableFacts, major: number): string | undefined {
+  const { identity, key } = table;
+  const fix = "Add a primary key, or set REPLICA IDENTITY to FULL or to a unique index.";
+  if (table.isUnlogged) return "is unlogged, so it is not replicated. Run ALTER TABLE SET LOGGED.";
+  if (table.replicaTrigger !== undefined)
+    return `has trigger "${table.replicaTrigger}", which would fire again on the subscriber. Enable it without ALWAYS or REPLICA.`;
+  if (identity === "nothing") return "has REPLICA IDENTITY NOTHING. Set it to DEFAULT or FULL.";
+  if (key === "usable" && table.hasGeneratedKey)
+    return "has a generated column in its replica identity. Use a unique index without one.";
+  if (identity === "full") {
+    if (table.hasGeneratedColumn && major >= GENERATED_IDENTITY_MAJOR)
+      return `has REPLICA IDENTITY FULL and a generated column, which PostgreSQL ${major} rejects. Use a primary key or a unique index.`;
+    return table.lacksEquality
+      ? "has REPLICA IDENTITY FULL and a column type without an equality operator, such as json. Add a primary key."
+      : undefined;
+  }
+  if (key === "usable") return undefined;
+  if (identity === "index")
+    return `has a replica identity index that was dropped or is invalid. ${fix}`;
+  return key === "deferrable"
+    ? "has a deferrable primary key, which cannot be its replica identity. Set REPLICA IDENTITY to FULL or to a unique index."
+    : `has no replica identity. ${fix}`;
+}
+
+function schemaProblems(source: DatabaseFacts, target: DatabaseFacts, major: number): string[] {
+  const copies = byName(target);
+  const objects = new Set(target.objects);
+  const missing = "does not exist on the target. Create it there.";
+  return [
+    ...tablesToMove(source).flatMap((table) => {
+      const copy = copies.get(table.name);
+      if (copy === undefined) return aboutTable(table, missing);
+      if (copy.columns !== table.columns || copy.parents !== table.parents)
+        return aboutTable(
+          table,
+          "has other columns or another parent on the target. Alter it there.",
+        );
+      const problem = tableProblem(copy, major);
+      return problem === tableProblem(table, major)
+        ? []
+        : aboutTable(copy, problem, " on the target");
+    }),
+    ...source.objects.filter((name) => !objects.has(name)).map((name) => `${name} ${missing}`),
+  ];
+}
+
+function replicationProblems({ source, target }: DatabasePair): readonly string[] {
+  if (target === undefined || target.subscription === "none")
+    return [`it is not replicated. ${RUN_COPY}`];
+  return [
+    ...when(!target.isFenced, `the target accepts writes. ${RUN_COPY}`),
+    ...unreplicatedTables(source, target).map(
+      ({ name }) => `table ${name} is not replicated. ${RUN_COPY}`,
+    ),
+    ...target.tables
+      .filter(({ subscription }) => subscription === "copying")
+      .map(({ name }) => `table ${name} is still being copied. ${RUN_COPY}`),
+  ];
+}

@@ -1,0 +1,72 @@
+/** What `pgpool move` reads from the two clusters. Table and sequence names are quoted. */
+
+export type TableFacts = {
+  readonly name: string;
+  /** An extension's configuration table without user rows. `CREATE EXTENSION` restores it. */
+  readonly isExtensionDefault: boolean;
+  readonly isUnlogged: boolean;
+  /** Names and types, sorted. */
+  readonly columns: string;
+  /** The tables that it is a partition of, or inherits from. */
+  readonly parents: string;
+  readonly identity: "default" | "nothing" | "full" | "index";
+  /** The replica identity index, or else the primary key. An invalid index counts as missing. */
+  readonly key: "usable" | "deferrable" | "missing";
+  readonly hasGeneratedKey: boolean;
+  readonly hasGeneratedColumn: boolean;
+  /** Only determined for `REPLICA IDENTITY FULL` without a usable key. */
+  readonly lacksEquality: boolean;
+  /** A row-level trigger that also fires for replicated changes. */
+  readonly replicaTrigger: string | undefined;
+  readonly forcesRowSecurity: boolean;
+  readonly isPublished: boolean;
+  readonly subscription: "none" | "copying" | "ready";
+};
+
+export type DatabaseState = {
+  /** The schema `pgpool_move` exists. */
+  readonly isPrepared: boolean;
+  readonly isFenced: boolean;
+  /** The subscription in this database. */
+  readonly subscription: "none" | "disabled" | "enabled";
+};
+
+export type DatabaseFacts = DatabaseState & {
+  readonly tables: readonly TableFacts[];
+  /** Descriptions of the other schema objects, such as `view public.v`. */
+  readonly objects: readonly string[];
+  readonly extensions: readonly string[];
+  readonly hasLargeObjects: boolean;
+  readonly otherSubscriptions: readonly string[];
+};
+
+export type DatabasePair = {
+  readonly name: string;
+  readonly source: DatabaseFacts;
+  /** Undefined if the database does not exist there. */
+  readonly target: DatabaseFacts | undefined;
+  /** Tables of the target that have rows, among `tablesToBeEmpty`. */
+  readonly populated: readonly string[];
+};
+
+/** A limit of the server, and how much of it is not used by others than the move. */
+export type Capacity = { readonly parameter: string; readonly free: number };
+
+export type ClusterFacts = {
+  readonly serverId: string;
+  readonly major: number;
+  readonly inRecovery: boolean;
+  readonly walLevel: string;
+  readonly synchronousStandbyNames: string;
+  readonly roles: readonly string[];
+  readonly availableExtensions: readonly string[];
+  /** A publisher needs one of each per database. */
+  readonly publisherCapacity: readonly Capacity[];
+  readonly subscriberCapacity: readonly Capacity[];
+};
+
+export type MoveFacts = {
+  readonly source: ClusterFacts;
+  readonly target: ClusterFacts;
+  readonly databases: readonly DatabasePair[];
+};
