@@ -69,13 +69,13 @@ async function copySchemas(job: Job, facts: MoveFacts, bindir: string | undefine
   using copier = new SchemaCopier(job, findDumpPrograms(bindir, facts));
   if (lacksRoles) {
     print("copying the roles");
-    await copier.copyRoles(facts.target.roles);
+    await copier.withFallback(() => copier.copyRoles(facts.target.roles));
   }
-  for (const { name, target } of databases) {
+  for (const { name } of databases) {
     print(`copying the schema of database "${name}"`);
     // The dump then contains the schema pgpool_move, which marks the copy as complete.
     await prepare(await job.session(source, name));
-    await copier.copyDatabase(name, target !== undefined);
+    await copier.withFallback(() => copier.copyDatabase(name));
   }
 }
 

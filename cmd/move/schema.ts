@@ -7,7 +7,7 @@ import { delimiter, join } from "node:path";
 import type { MoveFacts } from "../../core/move/facts.ts";
 import { quoteName } from "../../core/sql/syntax/quoting.ts";
 import { entriesOf } from "../rejoin/files.ts";
-import { Programs } from "../rejoin/programs.ts";
+import { ProgramFailed, Programs } from "../rejoin/programs.ts";
 import { canRun } from "../setup/owner.ts";
 import type { Job } from "./job.ts";
 import { type Endpoint, MoveFailed } from "./session.ts";
@@ -16,19 +16,23 @@ const PROGRAMS = ["pg_dump", "pg_dumpall", "pg_restore", "psql"];
 /** Dumps are in the server's encoding. This one preserves their bytes. */
 const RAW = "latin1";
 
-/** pg_dump cannot read a newer server, and its output may not load into an older one. */
-export function findDumpPrograms(given: string | undefined, { source, target }: MoveFacts): string {
+/** Newest first. pg_dump cannot read a newer server, and its output may not load into an older one. */
+export function findDumpPrograms(
+  given: string | undefined,
+  { source, target }: MoveFacts,
+): string[] {
   const { PGBIN = "", PATH = "" } = process.env;
   const packaged = [
     ...entriesOf("/usr/lib/postgresql").map((name) => `/usr/lib/postgresql/${name}/bin`),
     ...entriesOf("/usr").flatMap((name) => (name.startsWith("pgsql-") ? `/usr/${name}/bin` : [])),
   ];
-  const [best] = (given === undefined ? [PGBIN, ...packaged, ...PATH.split(delimiter)] : [given])
+  const found = (given === undefined ? [PGBIN, ...packaged, ...PATH.split(delimiter)] : [given])
     .filter((bin) => bin.startsWith("/") && PROGRAMS.every((name) => canRun(join(bin, name))))
     .map((bin) => ({ bin, major: dumpMajor(bin) }))
     .filter(({ major }) => major >= source.major && major <= Math.max(source.major, target.major))
+    .filter(({ major }, at, all) => all.findIndex((each) => each.major === major) === at)
     .toSorted((one, other) => other.major - one.major);
-  if (best !== undefined) return best.bin;
+  if (found.length > 0) return found.map(({ bin }) => bin);
   throw new MoveFailed(`could not find the client programs of PostgreSQL ${target.major}`, {
     hint: `Set --bindir to the directory that contains ${PROGRAMS.join(", ")}.`,
   });
@@ -45,12 +49,46 @@ function dumpMajor(bin: string): number {
 
 export class SchemaCopier implements Disposable {
   readonly #job: Job;
-  readonly #programs: Programs;
+  readonly #fallbacks: string[];
+  #bindir: string;
   readonly #directory = mkdtempSync(join(tmpdir(), "pgpool-move-"));
 
-  constructor(job: Job, bindir: string) {
+  constructor(job: Job, [bindir = "", ...fallbacks]: readonly string[]) {
     this.#job = job;
-    this.#programs = new Programs(bindir, job.signal);
+    this.#bindir = bindir;
+    this.#fallbacks = fallbacks;
+  }
+
+  /** A newer pg_dump may predate the source's minor release, and then dump options that it should omit. */
+  async withFallback(copy: () => Promise<void>): Promise<void> {
+    try {
+      await copy();
+    } catch (error) {
+      const next = error instanceof MoveFailed ? this.#fallbacks.shift() : undefined;
+      this.#job.signal.throwIfAborted();
+      if (next === undefined) throw error;
+      this.#job.options.print(`${(error as Error).message}; retrying with the programs in ${next}`);
+      this.#bindir = next;
+      await this.withFallback(copy);
+    }
+  }
+
+  /** The cause comes first in the error output, before the failed statement. */
+  async #run(name: string, args: readonly string[], options = {}): Promise<string[]> {
+    const messages: string[] = [];
+    const onMessage = (line: string) => messages.push(line);
+    try {
+      return await new Programs(this.#bindir, this.#job.signal).run(name, args, {
+        ...options,
+        onMessage,
+      });
+    } catch (error) {
+      if (!(error instanceof ProgramFailed)) throw error;
+      const cause = messages.find((line) => /error:/i.test(line)) ?? error.detail;
+      throw new MoveFailed(`${join(this.#bindir, name)} failed: ${cause}`, {
+        hint: "To use the programs of another version, set --bindir.",
+      });
+    }
   }
 
   /** Existing roles keep their passwords and attributes, since one of them is in the target's URL. */
@@ -59,7 +97,7 @@ export class SchemaCopier implements Disposable {
     const file = join(this.#directory, "roles.sql");
     const database = source.conninfo.get("dbname") ?? "";
     const args = ["--roles-only", "--quote-all-identifiers", "-w", "-l", database, "-f", file];
-    await this.#programs.run("pg_dumpall", args, serverOption(source));
+    await this.#run("pg_dumpall", args, serverOption(source));
     const prefixes = existing
       .map((role) => Buffer.from(quoteName(role)).toString(RAW))
       .flatMap((role) => [`CREATE ROLE ${role};`, `ALTER ROLE ${role} WITH `]);
@@ -68,30 +106,36 @@ export class SchemaCopier implements Disposable {
   }
 
   /** Also copies the database's settings and privileges. The schema is loaded in one transaction. */
-  async copyDatabase(name: string, exists: boolean): Promise<void> {
+  async copyDatabase(name: string): Promise<void> {
     const { source, target } = this.#job.options;
     const [dump = "", list = "", script = ""] = ["dump", "list", "database.sql"].map((file) =>
       join(this.#directory, file),
     );
-    const args = ["--schema-only", "--create", "--no-subscriptions", "-w", "-Fc", "-f", dump];
-    await this.#programs.run("pg_dump", args, serverOption(source, name));
-    const entries = await this.#programs.run("pg_restore", ["--create", "--list", dump]);
+    const args = [
+      "--schema-only",
+      "--create",
+      "--no-subscriptions",
+      "--quote-all-identifiers",
+      "-w",
+      "-Fc",
+      "-f",
+      dump,
+    ];
+    await this.#run("pg_dump", args, serverOption(source, name));
+    const entries = await this.#run("pg_restore", ["--create", "--list", dump]);
     const isOfDatabase = (entry: string) =>
       /^\d+; \d+ \d+ (DATABASE |(ACL|COMMENT) - DATABASE )/.test(entry);
     writeFileSync(list, `${entries.filter(isOfDatabase).join("\n")}\n`);
-    await this.#programs.run("pg_restore", ["--create", "-L", list, "-f", script, dump]);
+    await this.#run("pg_restore", ["--create", "-L", list, "-f", script, dump]);
+    const exists = (await this.#job.databasesOf(target)).includes(name);
     if (exists) removeLines(script, ["CREATE DATABASE "]);
     await this.#load(script, []);
-    await this.#programs.run(
-      "pg_restore",
-      ["--single-transaction", "-w", dump],
-      serverOption(target, name),
-    );
+    await this.#run("pg_restore", ["--single-transaction", "-w", dump], serverOption(target, name));
   }
 
   async #load(file: string, options: readonly string[]): Promise<void> {
     const args = ["-Xqw", "-v", "ON_ERROR_STOP=1", ...options, "-f", file];
-    await this.#programs.run("psql", args, serverOption(this.#job.options.target));
+    await this.#run("psql", args, serverOption(this.#job.options.target));
   }
 
   [Symbol.dispose](): void {
