@@ -3,8 +3,9 @@
 #
 #   failover_command = '/etc/pgpool/failover.sh %d %h %p %D %m %H %M %P %r %R %N %S'
 #
-# When the primary was lost, the new main node is promoted. When a standby was lost, its replication
-# slot on the primary is dropped, or WAL would pile up there until the disk is full.
+# When the primary has failed, the new main node is promoted, and the commits that it has not received
+# are lost. failover_method = promote with synchronous_mode = on loses none.
+# When a standby has failed, its replication slot is dropped, so that WAL does not fill the primary's disk.
 # samples/README.md lists the prerequisites. Override settings in scripts.conf in this directory.
 set -u
 

@@ -52,7 +52,8 @@ const SETTINGS_QUERY = `
            AND 'on' IN (pg_catalog.current_setting('wal_log_hints'), pg_catalog.current_setting('data_checksums')),
          CASE WHEN NOT pg_catalog.current_setting('is_superuser')::bool THEN 'the user is not a superuser'
            WHEN pg_catalog.current_setting('allow_alter_system', true) = 'off' THEN 'allow_alter_system is off'
-           WHEN source = 'command line' THEN 'it is set on the command line' END
+           WHEN source = 'command line' THEN 'it is set on the command line' END,
+         setting = pg_catalog.current_setting('pgpool.synchronous_standby_names', true)
   FROM pg_catalog.pg_settings WHERE name = 'synchronous_standby_names'`;
 
 /** Ignores addresses, because those from which the other servers would connect are unknown. */
@@ -189,13 +190,17 @@ async function readServer(backend: Backend): Promise<CheckedServer | Advice> {
   const primaryInfo = await queryPrimaryInfo(backend);
   const report = await reportOf(backend);
   if (report === undefined) throw new Error("it reports no WAL position");
-  const [[syncNames = "", canRewind, syncBlocker] = []] = await queryRows(backend, SETTINGS_QUERY);
+  const [[syncNames = "", canRewind, syncBlocker, isSyncManaged] = []] = await queryRows(
+    backend,
+    SETTINGS_QUERY,
+  );
   return {
     ...report,
     ...(await querySlotServer(backend)),
     primaryInfo,
     syncNames,
     syncBlocker,
+    isSyncManaged: isSyncManaged === "t",
     isWalStalled: primaryInfo !== undefined && (await detectWalStall(backend)),
     isPromotionPending:
       report.inRecovery && report.mayDisconnect === true && (await hasPendingPromotion(backend)),

@@ -23,7 +23,7 @@ const flags = {
   failover: { brief: "set up built-in promotion, and print which failures it covers" },
   synchronous: {
     arg: "MODE",
-    brief: "with --failover, manage synchronous replication: on or strict",
+    brief: "with --failover, synchronous_mode: on, strict, or off, which can lose commits",
   },
   "new-standbys": {
     brief: 'with --failover, unreachable servers are standbys that "pgpool rejoin" will create',
@@ -49,6 +49,7 @@ export const initCommand: Command<typeof flags> = defineCommand({
   notes: `The configuration is the one that "pgpool serve URL..." runs. pcp.conf and pcppass hold a login for
 "pgpool pcp". The files have mode 0600. Existing files are never overwritten. --failover needs a
 superuser, in the URL or as recovery_user. It writes nothing if a promotion would not work.
+--synchronous defaults to on, or to strict if the primary already has synchronous_standby_names.
 
 --pgpools needs three hosts, or two with --etcd. Copy the directory unchanged to each host before the
 first start. Each pgpool finds its node ID by its address; if it cannot, write the number to
@@ -100,16 +101,17 @@ position in the URLs, from 0.
     if (tested && setup.admitsWithoutPassword && config.hba_file === "")
       await requireServerTrust(config, files, tested);
     const newStandbys = (values["new-standbys"] && tested?.down) || [];
+    const overrides = resolveOverrides(input.overrides, input.builtIn ?? []).settings;
+    const overrideOf = (name: string) => overrides.findLast((each) => each.name === name)?.value;
     const failover = promotes
       ? await planFailover(
           createProbeDeps(config, files),
           configWith,
-          values.synchronous,
+          values.synchronous ?? overrideOf("synchronous_mode"),
           newStandbys,
         )
       : undefined;
-    const overrides = resolveOverrides(input.overrides, input.builtIn ?? []).settings;
-    const isOverridden = (name: string) => overrides.some((setting) => setting.name === name);
+    const isOverridden = (name: string) => overrideOf(name) !== undefined;
     const hasOwnPcpUsers =
       isOverridden("pcp_file") ||
       ["pcp.conf", "pcppass"].some((name) => existsSync(join(directory, name)));
@@ -163,7 +165,7 @@ function invalidOption(values: Values<typeof flags>): string | undefined {
     if (!values.failover && values[flag] !== undefined) return `--${flag} requires --failover`;
   }
   if (values.etcd !== undefined && values.pgpools === undefined) return "--etcd requires --pgpools";
-  if (!["off", "on", "strict"].includes(values.synchronous ?? "off"))
+  if (!["off", "on", "strict"].includes(values.synchronous ?? "on"))
     return "--synchronous must be off, on or strict";
   return undefined;
 }

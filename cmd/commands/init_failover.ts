@@ -5,6 +5,7 @@ import type { NodeId } from "../../core/base/state.ts";
 import type { Section } from "../../core/config/from_urls.ts";
 import type { Config } from "../../core/config/schema.ts";
 import { applicationNames } from "../../core/failover/diagnosis/application_names.ts";
+import { defaultSynchronousMode } from "../../core/failover/diagnosis/default_synchronous_mode.ts";
 import type { Advice } from "../../core/failover/diagnosis/diagnosis.ts";
 import {
   assessFailover,
@@ -21,11 +22,8 @@ type FailoverSetup = {
   readonly systemIdentifier: string | undefined;
 };
 
-const SYNCHRONOUS_OFFER: Advice = {
-  impact: "note",
-  message: "synchronous replication: not managed by pgpool",
-  fix: "With --synchronous=on, a failover loses no commits and a failed standby does not block them.",
-};
+const ASYNCHRONOUS_HINT =
+  "For asynchronous promotion, which can lose commits, add --synchronous=off.";
 
 const STARTUP: Section = {
   comment: "Replaces a primary that failed while pgpool was stopped, if that is safe.",
@@ -34,6 +32,7 @@ const STARTUP: Section = {
 
 /**
  * `configWith` returns the configuration with more sections, under the command's overrides.
+ * `synchronousMode` is undefined unless the operator stated one.
  *
  * @throws ConfigError if a promotion would not work
  */
@@ -54,27 +53,36 @@ export async function planFailover(
     comment: "The application_name of each server when it is a standby.",
     values: applicationNames(servers),
   };
-  const synchronous: Section = {
-    comment: "With on or strict, pgpool manages synchronous_standby_names.",
-    values: { synchronous_mode: synchronousMode ?? "off" },
+  const plan = (mode: string) => {
+    const synchronous: Section = {
+      comment:
+        "With on or strict, commits wait for standbys. With off, a failover can lose commits.",
+      values: { synchronous_mode: mode },
+    };
+    const isFenced = isFencingSafe(configWith([names, synchronous]), servers);
+    const fencing: Section = {
+      comment: "Replaces an unresponsive primary. Requires named synchronous standbys.",
+      values: { synchronous_fencing: isFenced ? "on" : "off" },
+    };
+    const sections = [names, synchronous, fencing, STARTUP];
+    return { sections, advice: assessFailover(configWith(sections), servers) };
   };
-  const fencing: Section = {
-    comment: "Replaces an unresponsive primary. Requires named synchronous standbys.",
-    values: {
-      synchronous_fencing: isFencingSafe(configWith([names, synchronous]), servers) ? "on" : "off",
-    },
-  };
-  const sections = [names, synchronous, fencing, STARTUP];
-  const advice = assessFailover(configWith(sections), servers);
-  rejectBlockers(advice);
-  const isManaged = configWith(sections).synchronous_mode !== "off";
   const { systemIdentifier } = servers.find(({ primaryInfo }) => primaryInfo)?.primaryInfo ?? {};
-  return {
-    sections,
-    advice: isManaged ? advice : [...advice, SYNCHRONOUS_OFFER],
-    systemIdentifier,
-  };
+  // Without a stated mode, this finds the problems that --synchronous=off would not avoid.
+  const stated = plan(synchronousMode ?? "off");
+  rejectBlockers(stated.advice);
+  if (synchronousMode !== undefined) return { ...stated, systemIdentifier };
+  const mode = defaultSynchronousMode(servers);
+  const { sections, advice } = plan(mode);
+  rejectBlockers(advice.map((each) => ({ ...each, fix: `${each.fix} ${ASYNCHRONOUS_HINT}` })));
+  return { sections, advice: [defaultModeNote(mode), ...advice], systemIdentifier };
 }
+
+const defaultModeNote = (mode: string): Advice => ({
+  impact: "note",
+  message: `replication: pgpool will set synchronous_standby_names, and commits will wait for standbys (synchronous_mode = ${mode})`,
+  fix: ASYNCHRONOUS_HINT,
+});
 
 function rejectBlockers(advice: readonly Advice[]): void {
   const blocker = advice.find(({ impact }) => impact === "failover");

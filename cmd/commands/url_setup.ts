@@ -39,11 +39,16 @@ export function readUrlSetup(
 ): UrlSetup {
   const overrides = parseOverrides(process.env, set);
   const cache = overrides.findLast(({ name }) => name === "memory_cache_enabled");
+  const overrideOf = (name: string) => overrides.findLast((each) => each.name === name)?.value;
   const account = findAccountSync();
   const { HOME: home = account?.home } = process.env;
   return setupFromUrls(urls, {
     env: process.env,
     promotes,
+    hasPromotionOverride:
+      !promotes &&
+      overrideOf("failover_method")?.toLowerCase() === "promote" &&
+      !overrideOf("failover_command"),
     hasEndpoints,
     findLibpqFile(name) {
       const path = home && join(home, ".postgresql", name);

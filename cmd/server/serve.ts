@@ -72,7 +72,7 @@ import { openFileWarnings } from "./process/open_files.ts";
 import { RuntimeStateFile } from "./process/runtime_state.ts";
 import { activatedSockets, sdNotify, sdNotifyReloaded } from "./process/service_manager.ts";
 import { descriptorOf, stderrWritableCheck } from "./process/standard_error.ts";
-import { openStateDirectory } from "./process/state_directory.ts";
+import { openStateDirectory, stateFile } from "./process/state_directory.ts";
 import { noStatusStore, readText, statusStore } from "./process/status_store.ts";
 import { type ObservedCluster, TimelineStore } from "./process/timeline_store.ts";
 import { UncleanStopTracker } from "./process/unclean_stop.ts";
@@ -450,7 +450,7 @@ class Server {
       primaryStore: primaryStore && decisions.guardStore(primaryStore),
       synchronousStore:
         watchdog?.synchronousStore ??
-        fileRecordStore(this.#statusStore("pgpool_synchronous"), () => decisions.hasControl),
+        fileRecordStore(this.#recordFile("pgpool_synchronous"), () => decisions.hasControl),
       rejoinStore: rejoinStore && decisions.guardStore(rejoinStore),
       log,
       clock: Date.now,
@@ -700,6 +700,15 @@ class Server {
     return this.#usesWorkDir ? statusStore(`${this.#workDir}/${name}`) : undefined;
   }
 
+  /** `synchronous_mode` cannot work without its record, and a start from URLs has no work_dir. */
+  #recordFile(name: string) {
+    const cluster = this.#options.observed?.responding[0]?.lineage.systemIdentifier;
+    if (this.#usesWorkDir || cluster === undefined) return this.#statusStore(name);
+    // Other pgpools share the directory, and an earlier start may have served another cluster.
+    const { port, pgpoolNodeId = 0 } = this.#config;
+    return stateFile(process.env, [name, cluster, port, pgpoolNodeId].join("."));
+  }
+
   #timelineStore(log: Log): TimelineStore | undefined {
     const { observed, discardStatus } = this.#options;
     const store = observed && new TimelineStore(openStateDirectory(process.env), observed);
@@ -716,7 +725,7 @@ class Server {
 
   #watchdog(deps: ProbeDeps, log: Log): Watchdog {
     return new Watchdog({
-      replicaFile: this.#statusStore(
+      replicaFile: this.#recordFile(
         this.#config.wd_store === "etcd" ? "pgpool_synchronous_etcd" : "pgpool_synchronous_replica",
       ),
       discardsStatus: this.#options.discardStatus,

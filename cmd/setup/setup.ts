@@ -78,6 +78,8 @@ export const setupCommand: Command<typeof flags> = defineCommand({
 (directory of the samples), PGSOCKET_DIR, BASEPORT, NUMCLUSTERS, USE_REPLICATION_SLOT,
 USE_PG_REWIND, TEST_SAMPLES, ENABLE_TEST, PGPOOLDEBUG, CHECK_TIME_WAIT (seconds to wait for pgpool).
 The user who runs the servers is the superuser and the pcp user; the password is the same word.
+As with Pgpool-II, replication is asynchronous and scripts promote, so a failover can lose commits.
+For real data, use "pgpool init --failover".
 `,
   helpFailsAs: "pgpool_setup",
   misuse: { show: "usage", to: "stdout", exitCode: 1 },

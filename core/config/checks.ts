@@ -253,7 +253,11 @@ function externalFailoverRule(config: Config): Violation | undefined {
 function synchronousModeRule(config: Config): Violation | undefined {
   if (config.synchronous_mode === "off") return undefined;
   const requires = (what: string) =>
-    violation("synchronous_mode", `invalid configuration, synchronous_mode requires ${what}`);
+    violation(
+      "synchronous_mode",
+      `invalid configuration, synchronous_mode requires ${what}`,
+      "With synchronous_mode = off, a promotion can lose acknowledged commits.",
+    );
   if (config.backend_clustering_mode !== "streaming_replication")
     return requires("backend_clustering_mode = streaming_replication");
   if (config.failover_method !== "promote" || config.failover_command !== "")

@@ -27,6 +27,8 @@ export type UrlContext = {
   readonly hasPasswordSource?: boolean;
   /** Whether pgpool promotes a standby when the primary fails. */
   readonly promotes?: boolean;
+  /** Whether overrides turn on built-in promotion, which the derived configuration does not. */
+  readonly hasPromotionOverride?: boolean;
   /** Whether the servers are a writer endpoint followed by reader endpoints. */
   readonly hasEndpoints?: boolean;
   /** The path of a file in ~/.postgresql, if it exists. */
@@ -139,6 +141,7 @@ export function setupFromUrls(texts: readonly string[], context: UrlContext): Ur
   }
   const admitsWithoutPassword = password === undefined && !context.hasPasswordSource;
   const failover = failoverSections(servers, user, database, context);
+  const synchronous = context.hasPromotionOverride ? [SYNCHRONOUS] : [];
   const scheme = urls[0]?.scheme ?? "postgres";
   return {
     sections: [
@@ -159,7 +162,7 @@ export function setupFromUrls(texts: readonly string[], context: UrlContext): Ur
       },
       ...(servers.length === 1
         ? [SINGLE_SERVER]
-        : [...replicationSections(context.hasQueryCache), ...failover]),
+        : [...replicationSections(context.hasQueryCache), ...failover, ...synchronous]),
       {
         comment: "Repeated statements reuse their plans. Server logs show $1 for some literals.",
         values: { auto_prepare: "on" },
@@ -410,6 +413,11 @@ const EXTERNAL_FAILOVER: Section = {
     health_check_timeout: "5s",
     health_check_max_retries: 2,
   },
+};
+
+const SYNCHRONOUS: Section = {
+  comment: "Commits wait for the healthy standbys. With off, a failover can lose commits.",
+  values: { synchronous_mode: "on" },
 };
 
 const promotionSections = (user: string, database: string): readonly Section[] => [

@@ -53,7 +53,9 @@ async function createPgpoolCluster(scope: Scope, timeouts: Timeouts): Promise<Ha
   const conf = join(dir, "conf");
   const flags = Object.entries(overrides).map(([name, value]) => `-c${name}=${value}`);
   const urls = servers.map((each) => `postgres://${superuser}@${each.host}:${each.port}/test`);
-  await mustRun([binary, "init", "--failover", "-d", conf, ...flags, ...urls], { owner });
+  // The servers keep their own synchronous_standby_names, so that a commit waits for one standby.
+  const init = ["init", "--failover", "--synchronous=off", "-d", conf];
+  await mustRun([binary, ...init, ...flags, ...urls], { owner });
   const pgpool = scope.start({
     name: "pgpool",
     argv: [binary, "-n", "-f", join(conf, "pgpool.conf"), "-F", join(conf, "pcp.conf")],

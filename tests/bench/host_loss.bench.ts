@@ -82,7 +82,7 @@ async function startPgpools(
   scenario: Scenario,
 ) {
   const binary = ourBinary()?.path ?? "";
-  const init = ["init", "--failover", "--synchronous=on"];
+  const init = ["init", "--failover"];
   init.push(`--pgpools=${network.hosts.map(({ address }) => address).join()}`);
   if (scenario.store === "etcd")
     init.push(`--etcd=${(await EtcdMembers.start(scope, network)).endpoints}`);

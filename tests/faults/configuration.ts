@@ -67,7 +67,7 @@ export async function configurePgpools(deployment: Deployment): Promise<void> {
     await mustRun([
       executable,
       ...["init", "--failover", "-d", dir, ...clusterOptions],
-      ...(isManaged(topology) ? [`--synchronous=${topology.synchronous}`] : []),
+      `--synchronous=${isManaged(topology) ? topology.synchronous : "off"}`,
       ...setOptions({ ...addressesAndPaths(node), ...watchdogKey, ...overrides }),
       connectionUrl(servers, deployment.password),
     ]);

@@ -2,7 +2,9 @@
 import { accessSync, constants, lstatSync, mkdirSync, statSync } from "node:fs";
 import { isAbsolute, join } from "node:path";
 import type { Environment } from "../../../core/config/overrides.ts";
+import type { StatusStore } from "../../../proxy/failover/controller.ts";
 import { findAccountSync } from "../../cli/account.ts";
+import { statusStore } from "./status_store.ts";
 
 /** Creates the first usable one. Undefined if there is none, as on a read-only root without volumes. */
 export const openStateDirectory = (env: Environment): string | undefined =>
@@ -11,6 +13,22 @@ export const openStateDirectory = (env: Environment): string | undefined =>
 /** The first usable one that exists. */
 export const findStateDirectory = (env: Environment): string | undefined =>
   candidatesOf(env).find((directory) => isUsable(directory, { create: false }));
+
+/** A file in that directory, which only a write creates. */
+export const stateFile = (env: Environment, name: string): Omit<StatusStore, "remove"> => ({
+  get path() {
+    return join(findStateDirectory(env) ?? "", name);
+  },
+  read() {
+    const directory = findStateDirectory(env);
+    return directory === undefined ? undefined : statusStore(join(directory, name)).read();
+  },
+  write(text) {
+    const directory = openStateDirectory(env);
+    if (directory === undefined) throw new Error("there is no writable state directory");
+    statusStore(join(directory, name)).write(text);
+  },
+});
 
 function candidatesOf(env: Environment): readonly string[] {
   const { STATE_DIRECTORY, XDG_STATE_HOME, HOME } = env;

@@ -9,6 +9,8 @@ export type FailoverServer = Omit<StandbyReport, "streaming"> & {
   readonly primaryInfo: (PrimaryInfo & { readonly lsn: bigint }) | undefined;
   /** `synchronous_standby_names`, which takes effect on a standby when it is promoted. */
   readonly syncNames: string;
+  /** Whether `synchronous_mode` has set `syncNames`. */
+  readonly isSyncManaged?: boolean;
   /** Undefined if the user or the version does not allow a switchover. */
   readonly switchover: SwitchoverServer | undefined;
   /** Why ALTER SYSTEM cannot change its `synchronous_standby_names`. */

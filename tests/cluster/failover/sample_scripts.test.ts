@@ -326,7 +326,7 @@ scriptTest(
   },
 );
 
-test("three_servers.conf has only valid settings", () => {
+test("three_servers.conf has only valid settings, and promotes without losing commits", () => {
   const text = readFileSync(join(sampleDir, "three_servers.conf"), "utf8");
   const files: Readonly<Record<string, string>> = { "/pgpool.conf": text, "/pgpool_node_id": "1" };
   const { config, messages } = loadConfig({
@@ -335,6 +335,7 @@ test("three_servers.conf has only valid settings", () => {
     osHostname: "server2",
   });
   expect(messages.filter(({ message }) => !message.includes("has no effect in this"))).toEqual([]);
+  expect(config).toMatchObject({ failover_method: "promote", synchronous_mode: "on" });
   expect(config.backends.map(({ hostname: name }) => name)).toEqual([
     "server1",
     "server2",

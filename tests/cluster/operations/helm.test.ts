@@ -148,6 +148,7 @@ describe("values", () => {
       [{ database: { standbys: ["app:secret@db2"] } }, "standbys"],
       [{ parameters: { sr_check_password: "secret" } }, "visible in the pod spec"],
       [{ parameters: { port: 6432 } }, "parameters.port is set by the chart"],
+      [{ parameters: { failover_method: "promote" } }, "could promote two standbys"],
       [{ metrics: { enabled: true } }, "requires tls.secretName and metrics.tokenSecretName"],
       [{ tls: { required: true } }, "requires tls.secretName"],
       [{ service: { type: "LoadBalancer" } }, "set service.allowPlaintext"],

@@ -17,6 +17,9 @@ import {
 const test = await testNeeding("dist/pgpool", "postgres", "psql");
 const binary = ourBinary()?.path ?? "";
 
+const modeIn = (directory: string) =>
+  /^synchronous_mode = '?(\w+)/m.exec(readFileSync(join(directory, "pgpool.conf"), "utf8"))?.[1];
+
 test("init --failover writes a configuration that switches over, or nothing", async () => {
   await using scope = new Scope();
   const { owner } = scope;
@@ -54,18 +57,19 @@ test("init --failover writes a configuration that switches over, or nothing", as
   expect(written.stdout).toContain("switchover: available");
   expect(written.stdout).toContain("a standby is promoted at startup");
   expect(written.stdout).not.toMatch(/pg_hba.conf|could not be repointed/);
-  expect(written.stdout).toContain("--synchronous=on");
-  const managed = await run([
+  // The servers' own setting never commits without a standby, and neither does its replacement.
+  expect(written.stdout).toContain("synchronous_mode = strict");
+  const unmanaged = await run([
     ...init.with(3, `${directory}2`),
     "-crecovery_user=dba",
-    "--synchronous=strict",
+    "--synchronous=off",
   ]);
-  expect(managed.stdout).toContain("synchronous_mode = strict");
-  expect(managed).toMatchObject({ code: 0, stdout: covered });
+  expect(unmanaged).toMatchObject({ code: 0, stdout: covered });
+  expect(modeIn(`${directory}2`)).toBe("off");
   const printed = (label: string) =>
     new RegExp(`${label}(.*)`).exec(written.stdout)?.[1]?.trim().split(" ") ?? [];
   const file = ["-f", join(directory, "pgpool.conf")];
-  const unprivileged = [...file, "-crecovery_user=app"];
+  const unprivileged = ["-f", join(`${directory}2`, "pgpool.conf"), "-crecovery_user=app"];
   expect(await run(["doctor", ...file])).toMatchObject({ code: 0, stdout: covered });
   expect(await run(["doctor", ...unprivileged])).toMatchObject({ code: 1, stdout: denied });
   expect(await run(["check", "--connect", ...unprivileged])).toMatchObject({
@@ -88,6 +92,50 @@ test("init --failover writes a configuration that switches over, or nothing", as
   expect(port.trim()).toBe(String(servers[1]?.port));
 });
 
+for (const method of ["init --failover", "a start from URLs"])
+  test(`${method} promotes no standby that lacks an acknowledged commit`, async () => {
+    await using scope = new Scope();
+    const { owner, dir } = scope;
+    const primary = await Postgres.create(scope);
+    const standby = await primary.createStandby();
+    const env = { XDG_STATE_HOME: dir, PGPOOL_RUN_DIR: join(dir, "run") };
+    const run = (...args: string[]) => runCommand([binary, ...args], { owner, env });
+    const options = [
+      ...[`-cport=${await freePort()}`, "-chealth_check_period=1", "-chealth_check_max_retries=0"],
+      `postgres://${superuser}@127.0.0.1:${primary.port},127.0.0.1:${standby.port}/test`,
+    ];
+    const file = ["-f", join(dir, "conf/pgpool.conf")];
+    const usesFiles = method === "init --failover";
+    if (usesFiles) {
+      const pcp = [`-cpcp_port=${await freePort()}`, `-cpcp_socket_dir=${dir}`];
+      const init = () => run("init", "--failover", "-d", join(dir, "conf"), ...pcp, ...options);
+      await primary.sql("ALTER DATABASE postgres SET synchronous_commit = local");
+      expect((await init()).stderr).toContain("could lose acknowledged commits");
+      await primary.sql("ALTER DATABASE postgres RESET synchronous_commit");
+      await eventually(init, ({ code }) => code === 0, { what: "the standby to stream" });
+      expect(await run("check", "--connect", ...file)).toMatchObject({ code: 0 });
+      expect(await run("doctor", ...file)).toMatchObject({ code: 0 });
+    }
+    const names = [0, 1].map((id) => `-cbackend_application_name${id}=server${id}`);
+    const args = usesFiles ? file : ["-cfailover_method=promote", ...names, ...options];
+    const logPath = join(dir, "pgpool.log");
+    const argv = [binary, "serve", ...args] as const;
+    const pgpool = scope.start({ name: "pgpool", argv, owner, env, logPath });
+    const logged = (text: string) =>
+      eventually(pgpool.log.bind(pgpool), (log) => log.includes(text), { deadlineMs: 30_000 });
+    await logged("on timeline 1: server1");
+    if (usesFiles) expect(await run("doctor", ...file)).toMatchObject({ code: 0 });
+
+    // The commit returns once the only standby has been removed.
+    await standby.stop();
+    await primary.sql("CREATE TABLE alone ()");
+    await primary.kill();
+    await standby.start();
+    await logged("no standby is promoted");
+    await logged("had no synchronous standby");
+    expect(await standby.isInRecovery()).toBe(true);
+  }, 90_000);
+
 test("init --pgpools configures a cluster before its standbys exist, or writes nothing", async () => {
   await using scope = new Scope();
   const primary = await Postgres.create(scope);
@@ -95,7 +143,7 @@ test("init --pgpools configures a cluster before its standbys exist, or writes n
   const url = `postgres://${superuser}@${ports.map((port) => `127.0.0.1:${port}`).join()}/test`;
   const directory = join(scope.dir, "conf");
   const init = (...args: string[]) =>
-    runCommand([binary, "init", "--failover", "--synchronous=on", "-d", directory, ...args, url]);
+    runCommand([binary, "init", "--failover", "-d", directory, ...args, url]);
   const three = "--pgpools=127.0.0.2,127.0.0.1,127.0.0.3";
   const two = "--pgpools=127.0.0.2,127.0.0.1";
   const refusals: readonly (readonly [args: string[], message: string])[] = [
@@ -126,6 +174,7 @@ test("init --pgpools configures a cluster before its standbys exist, or writes n
     expect.stringContaining("6432"),
     expect.stringContaining("etcd"),
   ]);
+  expect(modeIn(directory)).toBe("on");
   const prefixes = (config: string) => config.match(/^wd_etcd_prefix .*/gm);
   const system = await primary.value("SELECT system_identifier FROM pg_control_system()");
   expect(prefixes(text)).toEqual([`wd_etcd_prefix = '/pgpool/${system}/'`]);

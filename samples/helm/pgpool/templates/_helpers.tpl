@@ -146,6 +146,11 @@ tcp_user_timeout: 30s
 {{- define "pgpool.parameterEnv" -}}
 {{- $all := include "pgpool.defaultParameters" . | fromYaml -}}
 {{- $managed := include "pgpool.managedParameters" . | fromYaml -}}
+{{- $parameters := .Values.parameters | default dict -}}
+{{- $promotes := or (eq (toString $parameters.failover_method | lower) "promote") $parameters.failover_command -}}
+{{- if and $promotes (gt (int .Values.replicaCount) 1) (not $parameters.use_watchdog) -}}
+  {{- fail "the pods do not coordinate, and could promote two standbys: leave promotion to your operator or provider, or set replicaCount to 1" -}}
+{{- end -}}
 {{- range $name, $value := .Values.parameters -}}
   {{- if or (hasKey $managed $name) (eq $name "peer_id") -}}
     {{- fail (printf "parameters.%s is set by the chart" $name) -}}
