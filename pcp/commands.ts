@@ -73,13 +73,19 @@ export async function executePcpCommand(
       const json = await services.watchdogInfo(requireInteger(command.argument));
       return { frames: [encodeTexts("w", [json])] };
     }
+    case "attach_node": {
+      const node = attachable(services.view(), requireInteger(command.argument));
+      return acknowledge(command, await services.attachNode(node));
+    }
+    case "detach_node": {
+      const node = nodeId(requireInteger(command.argument));
+      return acknowledge(command, await services.detachNode(node, command));
+    }
     case "promote_node":
     case "switchover_dry_run": {
       const node = promotable(services.view(), requireInteger(command.argument));
       const options = command.kind === "promote_node" ? command : DRY_RUN;
-      // The clients of Pgpool-II ignore strings after the acknowledgement. Notices would be truncated.
-      const warnings = await services.promoteNode(node, options);
-      return { frames: [encodeTexts(replyTypeCode(command), warnings)] };
+      return acknowledge(command, await services.promoteNode(node, options));
     }
     case "stop_recovery":
       return { frames: [] }; // a no-op without a response, as in Pgpool-II
@@ -87,9 +93,14 @@ export async function executePcpCommand(
       return await stop(command, services);
     default:
       await executeAction(command, services, signal);
-      return { frames: [encodeTexts(replyTypeCode(command))] };
+      return acknowledge(command);
   }
 }
+
+/** The clients of Pgpool-II ignore strings after the acknowledgment. Notices would be truncated. */
+const acknowledge = (command: PcpCommand, warnings?: readonly string[]): PcpResult => ({
+  frames: [encodeTexts(replyTypeCode(command), warnings)],
+});
 
 const DRY_RUN = { switchover: true, gracefully: false, dryRun: true };
 
@@ -97,14 +108,7 @@ const DRY_RUN = { switchover: true, gracefully: false, dryRun: true };
 type Action = Extract<
   PcpCommand,
   {
-    readonly kind:
-      | "attach_node"
-      | "detach_node"
-      | "recovery_node"
-      | "reload"
-      | "rotate_log"
-      | "invalidate_cache"
-      | "console";
+    readonly kind: "recovery_node" | "reload" | "rotate_log" | "invalidate_cache" | "console";
   }
 >;
 
@@ -114,12 +118,6 @@ async function executeAction(
   signal: AbortSignal,
 ): Promise<void> {
   switch (action.kind) {
-    case "attach_node":
-      return await services.attachNode(
-        attachable(services.view(), requireInteger(action.argument)),
-      );
-    case "detach_node":
-      return await services.detachNode(nodeId(requireInteger(action.argument)), action);
     case "recovery_node":
       rejectIfBusy(services);
       return await services.recoverNode(nodeId(requireInteger(action.argument)));

@@ -62,9 +62,9 @@ export interface PcpServices {
   checkLocks(): Promise<void>;
   /** Why neither recovery nor a stop is possible now, such as `failover is in progress`. */
   busyReason(): string | undefined;
-  attachNode(node: NodeId): Promise<void>;
-  detachNode(node: NodeId, options: { readonly gracefully: boolean }): Promise<void>;
-  /** Resolves to the warnings of a switchover. */
+  /** The node commands resolve to their warnings, which include any `missingEffect`. */
+  attachNode(node: NodeId): Promise<readonly string[]>;
+  detachNode(node: NodeId, options: { readonly gracefully: boolean }): Promise<readonly string[]>;
   promoteNode(node: NodeId, options: PromoteOptions): Promise<readonly string[]>;
   recoverNode(node: NodeId): Promise<void>;
   stopPeers(mode: StopMode): Promise<void>;

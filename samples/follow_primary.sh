@@ -112,7 +112,7 @@ else
   on_node "$stop" > /dev/null 2>&1
   command=pcp_recovery_node
 fi
-# PCP commands exit with 0 even when rejected, so check the output.
+# The pcp_* programs exit with 0 even when rejected, so check the output.
 answer=$("$command" -w -h "$PCP_HOST" -p "$PCP_PORT" -U "$PCP_USER" -n "$id" 2>&1)
 case $answer in
   *"Command Successful"*) log "$command -n $id is done" ;;

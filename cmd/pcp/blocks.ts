@@ -1,4 +1,4 @@
-/** `pgpool pcp` commands that block, unblock and list statements. Unlike pcp_*, they fail with 1. */
+/** `pgpool pcp` commands that block, unblock and list statements. */
 
 import { printableLine } from "../../core/base/printable.ts";
 import type { PcpReply } from "../../core/pcp/reply.ts";

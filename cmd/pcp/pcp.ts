@@ -1,5 +1,6 @@
 /**
- * The pcp_* programs, or `pgpool pcp NAME`. Options and exit codes match Pgpool-II, plus `--json`.
+ * The pcp_* programs, or `pgpool pcp NAME`. Options match Pgpool-II, plus `--json`. Only the pcp_* names
+ * keep its exit codes; `pgpool pcp` exits with 1 on every failure.
  */
 
 import { compatibleVersion } from "../../core/base/version.ts";
@@ -14,6 +15,7 @@ import {
   promotionJson,
   watchdogJson,
 } from "../../core/pcp/json.ts";
+import { findMissingEffect } from "../../core/pcp/node_commands.ts";
 import type { PcpReply } from "../../core/pcp/reply.ts";
 import type { OutputOptions } from "../../core/pcp/reply_records.ts";
 import { integerOf, type PcpRequest, type PcpScope } from "../../core/pcp/request.ts";
@@ -332,48 +334,48 @@ export function pcpCommand(name: string, deps: PcpClientDeps = defaultClientDeps
     versionTo: "stderr",
     misuse: { show: "hint_and_newline", to: "stderr", exitCode: 1 },
     async run(values, operands, call) {
-      const args = withOperand(program, values as Args, operands, call);
+      const isClassic = call.program === command.name;
+      const { args, extras } = withOperand(program, values as Args, operands);
+      for (const extra of extras) {
+        // Ignoring it would report success for `detach_node 1 2` or `stop_pgpool fast`.
+        if (!isClassic) return usageError(command, call, `unexpected argument "${extra}"`);
+        call.err(`${call.program}: Warning: extra command-line argument "${extra}" ignored\n`);
+      }
       const error = validateArgs(program, args);
       if (error !== undefined && error.exitCode === 1 && error.hint) {
         return usageError(command, call, error.message);
       }
       if (error !== undefined) {
         call.err(`${call.program}: ${error.message}\n`);
-        return args["dry-run"] ? 1 : error.exitCode;
+        return isClassic && !args["dry-run"] ? error.exitCode : 1;
       }
       const login = await withLocalLogin(args, deps);
-      return await execute(program, login.values, call, login.deps);
+      return await execute(program, login.values, { ...call, isClassic }, login.deps);
     },
   });
   return command;
 }
 
 const NOTES = `${LOCAL_LOGIN_NOTE}Otherwise the password is read from $PCPPASSFILE or ~/.pcppass (format: host:port:user:password).
-The exit code is 1 if the connection or login fails. As in Pgpool-II, it is 0 if the server rejects
-the command, except for reload_config and console commands such as pause.
+"pgpool pcp" exits with 1 on every failure. As in Pgpool-II, the pcp_* programs exit with 0 if the
+server rejects the command, except for pcp_reload_config, or with --json or --dry-run.
 `;
 
-/** Takes the first operand as the `subject`, unless its option is given. Other operands are ignored. */
+/** Takes the first operand as the `subject`, unless its option is given. */
 function withOperand(
   { subject }: Program,
   values: Args,
   operands: readonly string[],
-  call: Invocation,
-): Args {
-  const words = [...operands];
-  const takes = subject !== undefined && values[subject.option] === undefined;
-  const word = takes ? words.shift() : undefined;
-  for (const extra of words) {
-    call.err(`${call.program}: Warning: extra command-line argument "${extra}" ignored\n`);
-  }
-  return word === undefined || subject === undefined
-    ? values
-    : { ...values, [subject.option]: word };
+): { readonly args: Args; readonly extras: readonly string[] } {
+  const [first, ...extras] = operands;
+  if (first === undefined || subject === undefined || values[subject.option] !== undefined)
+    return { args: values, extras: operands };
+  return { args: { ...values, [subject.option]: first }, extras };
 }
 
 type UsageError = { readonly message: string; readonly exitCode: number; readonly hint?: boolean };
 
-/** The exit code for a number out of range is 0, as in Pgpool-II. */
+/** The exit codes are Pgpool-II's, which is 0 for a number out of range. */
 function validateArgs({ subject }: Program, args: Args): UsageError | undefined {
   const { port, mode, scope } = args;
   if (portOf(args) === undefined) {
@@ -432,7 +434,7 @@ function validateOperand(option: Operand, text: string): UsageError | undefined 
 async function execute(
   program: Program,
   args: Args,
-  call: Invocation,
+  call: Invocation & { readonly isClassic: boolean },
   baseDeps: PcpClientDeps,
 ): Promise<number> {
   const deps = withCachedPassword(baseDeps);
@@ -449,6 +451,7 @@ async function execute(
         program.showsProgress && !args.json
           ? await withProgress(pending, args, deps, call)
           : await pending;
+      if (!call.isClassic) requireEffect(response);
       if (!args.json)
         for (const text of program.warnings?.(response) ?? []) warn(`WARNING:  ${text}`);
       call.out(formatResponse(program, args, call, response));
@@ -458,11 +461,21 @@ async function execute(
     return 0;
   } catch (error) {
     if (!(error instanceof PcpFailure)) throw error;
-    return reportFailure(error, args, call, loggedIn && mayBeRefusedByPgpool2(request) ? 0 : 1);
+    const exitsWithZero = call.isClassic && loggedIn && mayBeRefusedByPgpool2(request);
+    return reportFailure(error, args, call, exitsWithZero ? 0 : 1);
   }
 }
 
-/** Only these refusals need Pgpool-II's exit code 0. A script must not continue after a failed PAUSE or reload. */
+/** @throws PcpFailure if the server acknowledged a node command that has not taken effect */
+function requireEffect({ texts }: PcpReply): void {
+  const message = findMissingEffect(texts);
+  if (message === undefined) return;
+  const detail =
+    'It may still be queued behind a failover or recovery. See "pgpool pcp status" and the pgpool log.';
+  throw new PcpFailure(message, { severity: "ERROR", sqlstate: "XX000", message, detail });
+}
+
+/** Only these refusals need Pgpool-II's exit code 0. A script must not continue after a failed reload. */
 const mayBeRefusedByPgpool2 = ({ kind }: PcpRequest): boolean =>
   kind !== "console" && kind !== "reload" && kind !== "switchover_dry_run";
 
@@ -503,7 +516,7 @@ function formatResponse(
   return program.text?.(response, options) ?? `${call.program} -- ${subject} Successful\n`;
 }
 
-/** With `--json` the exit code is always 1. Otherwise the caller passes Pgpool-II's. */
+/** With `--json` the exit code is always 1. Otherwise it is `exitCode`. */
 export function reportFailure(
   failure: PcpFailure,
   args: { readonly json?: true },

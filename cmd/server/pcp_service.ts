@@ -16,6 +16,7 @@ import {
 } from "../../core/failover/transitions/control.ts";
 import { SALT_SIZE } from "../../core/pcp/auth.ts";
 import { PcpError } from "../../core/pcp/frame.ts";
+import { missingEffect, type NodeAction } from "../../core/pcp/node_commands.ts";
 import { ConsoleError, describeDatabase } from "../../core/reports/console/command.ts";
 import type { ConsoleInfo } from "../../core/reports/console/show.ts";
 import { ActivityHistory } from "../../core/reports/view/activity.ts";
@@ -159,9 +160,16 @@ export function createPcpServices(deps: PcpServiceDeps): PcpServices {
   cluster.subscribe((state, cause) => history.record(state, Date.now(), cause));
   const activity = new ActivityHistory();
   if (deps.config().http_port !== 0) void sampleActivity(clients, activity);
-  const nodeCommand = (execute: () => Promise<AdminResult>, options?: Partial<PromoteOptions>) => {
+  const nodeCommand = async (
+    action: NodeAction,
+    node: NodeId,
+    execute: () => Promise<AdminResult>,
+    options?: Partial<PromoteOptions>,
+  ) => {
     const isForwarded = watchdog !== undefined && watchdog.leaderSince === undefined;
-    return awaitCommand(runNodeCommand(execute), { ...options, isForwarded });
+    const warnings = await awaitCommand(runNodeCommand(execute), { ...options, isForwarded });
+    const missing = options?.dryRun ? undefined : missingEffect(action, node, cluster.state);
+    return missing === undefined ? warnings : [...warnings, missing];
   };
   const tellPeers = async (what: string, name: string, args?: Record<string, string>) => {
     if ((await watchdog?.command(name, args)) !== false) return;
@@ -197,10 +205,11 @@ export function createPcpServices(deps: PcpServiceDeps): PcpServices {
       const ongoing = control.stopping ? undefined : cluster.state.ongoing;
       return ongoing && `${ongoing} is in progress`;
     },
-    attachNode: async (node) => void (await nodeCommand(() => cluster.attachNode(node))),
-    detachNode: async (node, options) =>
-      void (await nodeCommand(() => cluster.detachNode(node, options), options)),
-    promoteNode: (node, options) => nodeCommand(() => cluster.promoteNode(node, options), options),
+    attachNode: (node) => nodeCommand("attach", node, () => cluster.attachNode(node)),
+    detachNode: (node, options) =>
+      nodeCommand("detach", node, () => cluster.detachNode(node, options), options),
+    promoteNode: (node, options) =>
+      nodeCommand("promote", node, () => cluster.promoteNode(node, options), options),
     recoverNode: (node) => runNodeCommand(() => recovery.recover(node)),
     stopPeers: (mode) => tellPeers("shutdown", "SHUTDOWN_CLUSTER", { mode: mode.charAt(0) }),
     stop: (mode) => control.stop(mode),

@@ -709,7 +709,10 @@ export class ControlPlane implements ClusterControl, EngineControl {
     const result = await this.#runAdminCommand({ kind: "attach", node }, false, cause);
     // A script that repairs and attaches a standby must not fail because pgpool attached it first.
     const isAttached = result.kind === "refused" && result.why === REFUSALS.nothing_to_do;
-    return isAttached && this.#config.failover_method === "promote" ? { kind: "done" } : result;
+    const config = this.#config;
+    const reattaches =
+      config.failover_method === "promote" || config.auto_failback || isFailoverExternal(config);
+    return isAttached && reattaches ? { kind: "done" } : result;
   }
 
   async promoteNode(node: NodeId, options: PromoteOptions): Promise<AdminResult> {

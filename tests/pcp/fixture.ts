@@ -132,8 +132,8 @@ export class Fixture {
       isDetachedByOperator: ({ isRetired }) => isRetired === true,
       probe: async () => ({ pgStatus: "up", serverRole: "standby" }),
       busyReason: () => undefined,
-      attachNode: note("attach"),
-      detachNode: note("detach"),
+      attachNode: (...args) => note("attach")(...args).then(() => []),
+      detachNode: (...args) => note("detach")(...args).then(() => []),
       promoteNode: async (...args) => {
         this.calls.push(["promote", ...args]);
         return [];

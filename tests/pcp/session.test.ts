@@ -149,7 +149,9 @@ describe("requests", () => {
 
   test("wait while one is running, and nothing more is read", async () => {
     const detached = Promise.withResolvers<void>();
-    const fixture = new Fixture({ services: { detachNode: () => detached.promise } });
+    const fixture = new Fixture({
+      services: { detachNode: () => detached.promise.then(() => []) },
+    });
     const peer = await fixture.logIn();
     await peer.sendRequest({ kind: "detach_node", argument: "0", gracefully: true }, count);
     expect(peer.responses()).toEqual([]);
@@ -190,7 +192,9 @@ describe("requests", () => {
 
   test("of a peer that disconnected meanwhile are discarded", async () => {
     const detached = Promise.withResolvers<void>();
-    const fixture = new Fixture({ services: { detachNode: () => detached.promise } });
+    const fixture = new Fixture({
+      services: { detachNode: () => detached.promise.then(() => []) },
+    });
     const peer = await fixture.logIn();
     await peer.sendRequest({ kind: "detach_node", argument: "0", gracefully: true }, count);
     peer.handler.onClose();

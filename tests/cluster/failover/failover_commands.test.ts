@@ -224,8 +224,8 @@ describe("invalid admin commands", () => {
   pgTest("are rejected with an error, and change nothing", async () => {
     const before = await statuses(pgpool);
     for (const [command, node, why] of orders) {
-      const { stderr } = await pcp(pgpool, command, node);
-      expect([command, stderr]).toEqual([command, expect.stringContaining(why)]);
+      const { code, stderr } = await pcp(pgpool, command, node);
+      expect([command, code, stderr]).toEqual([command, 1, expect.stringContaining(why)]);
     }
     expect(await statuses(pgpool)).toBe(before);
   });

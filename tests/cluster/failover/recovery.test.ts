@@ -143,7 +143,7 @@ for (const [what, install] of variants) {
       await client.terminate();
 
       expect(await recover(fixture)).toMatchObject({
-        code: 0,
+        code: 1,
         stderr: "ERROR:  node recovery failed, node id: 1 is alive\n\n",
       });
     },

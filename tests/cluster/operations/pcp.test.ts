@@ -1,8 +1,17 @@
 /** The PCP server and tools: listeners, authentication, and isolation of misbehaving peers. */
 import { afterAll, beforeAll, describe, expect, test } from "bun:test";
-import { existsSync, mkdirSync, readdirSync, readFileSync, rmSync, writeFileSync } from "node:fs";
+import {
+  existsSync,
+  mkdirSync,
+  readdirSync,
+  readFileSync,
+  rmSync,
+  symlinkSync,
+  writeFileSync,
+} from "node:fs";
 import { connect } from "node:net";
 import { join } from "node:path";
+import { script } from "../harness/failover_fixture.ts";
 import {
   type CommandResult,
   type ConfigValue,
@@ -56,12 +65,16 @@ async function startPgpool(
 async function pcp(
   to: Pgpool,
   words: readonly string[],
-  how: { readonly host?: string; readonly stdin?: string } = {},
+  how: { readonly host?: string; readonly stdin?: string; readonly classic?: true } = {},
 ): Promise<CommandResult> {
   const passFile = join(to.dir, "pcppass");
   writeFileSync(passFile, how.stdin === undefined ? "*:*:admin:secret\n" : "", { mode: 0o600 });
   const where = ["-h", how.host ?? "127.0.0.1", "-p", String(to.pcpPort), "-U", "admin"];
-  const argv = [to.program.path, "pcp", ...words, ...where] as const;
+  const link = join(to.dir, `pcp_${words[0]}`);
+  if (how.classic && !existsSync(link)) symlinkSync(to.program.path, link);
+  const argv = how.classic
+    ? ([link, ...words.slice(1), ...where] as const)
+    : ([to.program.path, "pcp", ...words, ...where] as const);
   const env = { PCPPASSFILE: passFile };
   return await runCommand(argv, how.stdin === undefined ? { env } : { env, stdin: how.stdin });
 }
@@ -342,7 +355,7 @@ describe("admin commands", () => {
       { what: "a new log file" },
     );
     expect(await pcp(pgpool, ["log_rotate"])).toMatchObject({
-      code: 0,
+      code: 1,
       stderr:
         "ERROR:  process log rotation request failed\nDETAIL:  logging_collector is disabled\n\n",
     });
@@ -386,6 +399,45 @@ describe("admin commands", () => {
     );
     client.destroy();
   });
+
+  test.each([
+    ["attach_node 7", 0],
+    ["attach_node 0", 0],
+    ["detach_node 7", 0],
+    ["detach_node 200", 0],
+    ["promote_node 0", 0],
+    ["recovery_node 0", 0],
+    ["node_info 7", 0],
+    ["node_count extra", 0],
+    ["invalidate_query_cache", 0],
+    ["watchdog_info", 0],
+    ["reload_config --peers", 1],
+  ])("pgpool pcp %s exits with 1, and the pcp_* program with %d", async (command, classicCode) => {
+    const words = command.split(" ");
+    const stderr = expect.stringMatching(/./);
+    expect(await pcp(pgpool, words)).toMatchObject({ code: 1, stdout: "", stderr });
+    expect(await pcp(pgpool, words, { classic: true })).toMatchObject({
+      code: classicCode,
+      stderr,
+    });
+  });
+
+  test("only pcp_attach_node reports success for a request that is still queued", async () => {
+    await using own = new Scope();
+    const hold = script(own, "hold", 'while [ -e "$0" ]; do sleep 0.05; done');
+    const busy = await startPgpool(own, { failover_command: hold.path });
+    const detached = pcp(busy, ["detach_node", "0"]);
+    await eventually(hold.calls, Boolean);
+    const [attached, classic] = await Promise.all([
+      pcp(busy, ["attach_node", "0"]),
+      pcp(busy, ["attach_node", "0"], { classic: true }),
+    ]).finally(() => rmSync(hold.path));
+    expect(attached).toMatchObject({ code: 1, stdout: "" });
+    expect(attached.stderr).toContain("accepted, but node 0 is not attached");
+    expect(classic).toMatchObject({ code: 0, stderr: "" });
+    // Its effect was visible, although failover_command had not finished.
+    expect(await detached).toMatchObject({ code: 0, stderr: "" });
+  }, 60_000);
 
   test("with --json an error is JSON, with exit code 1", async () => {
     const refused = await pcp(pgpool, ["attach_node", "7", "--json"]);
