@@ -717,10 +717,14 @@ export class ControlPlane implements ClusterControl, EngineControl {
 
   async promoteNode(node: NodeId, options: PromoteOptions): Promise<AdminResult> {
     if (options.dryRun) return await this.#checkSwitchover(node, { dryRun: true });
-    if (options.force) return await this.#forcePromotion(node, options.switchover);
-    if (!options.switchover)
+    const { force = false, switchover } = options;
+    const isBuiltin =
+      this.state.primary !== undefined && isBuiltinSwitchover(node, this.state, this.#config);
+    // Forcing a built-in switchover only accepts the loss of unlogged data.
+    if (force && !(switchover && isBuiltin)) return await this.#forcePromotion(node, switchover);
+    if (!switchover)
       return await this.#runAdminCommand({ kind: "promote", node }, options.gracefully);
-    const checked = await this.#checkSwitchover(node, { dryRun: false });
+    const checked = await this.#checkSwitchover(node, { dryRun: false, force });
     if (checked.kind === "refused") return checked;
     const { warnings = [] } = checked;
     for (const warning of warnings)
@@ -749,7 +753,10 @@ export class ControlPlane implements ClusterControl, EngineControl {
     return { kind: "refused", why, detail };
   }
 
-  async #checkSwitchover(to: NodeId, options: { readonly dryRun: boolean }): Promise<AdminResult> {
+  async #checkSwitchover(
+    to: NodeId,
+    options: { readonly dryRun: boolean; readonly force?: boolean },
+  ): Promise<AdminResult> {
     const request = { kind: "switchover", node: to } as const;
     const { primary: from } = this.state;
     const refusal = this.#failover.refusalOf(request) ?? (await this.#probeSwitchoverTarget(to));

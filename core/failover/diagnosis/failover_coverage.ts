@@ -342,7 +342,7 @@ function switchoverCoverage(
   if (refusals.length > 0) return refusals;
   return [
     note(
-      "switchover: available, but it empties unlogged tables and can strand slots and standbys",
+      "switchover: available, but it needs --force with unlogged data and can strand slots and standbys",
       'To list them, run "pgpool pcp promote_node -s --dry-run -n NODE".',
     ),
   ];

@@ -1,4 +1,4 @@
-/** Lists what a built-in switchover would lose or strand. None of it prevents the switchover. */
+/** Lists what a built-in switchover would lose or strand. Only a loss of data prevents it. */
 
 import type { NodeId } from "../../base/state.ts";
 import { followObstacle, type SwitchoverServer, settingOf } from "./switchover.ts";
@@ -55,8 +55,12 @@ export function standbyWarning(
   return why && `node ${node} cannot replicate from node ${target.node}: ${why}`;
 }
 
-function unloggedWarnings(unlogged: SwitchoverObservations["unlogged"]): readonly string[] {
-  if ("error" in unlogged) return [`could not check for unlogged tables: ${unlogged.error}`];
+export const UNLOGGED_LOSS_HINT =
+  'To accept the loss, run "pgpool pcp promote_node --switchover --force". Otherwise make them logged.';
+
+/** The data that a switchover is known to destroy. */
+export function unloggedLosses(unlogged: SwitchoverObservations["unlogged"]): readonly string[] {
+  if ("error" in unlogged) return [];
   const losses = unlogged.flatMap((each) =>
     "tables" in each && each.tables.length > 0
       ? `unlogged tables in database "${each.database}" lose their rows: ${listOf(each.tables)}`
@@ -67,12 +71,17 @@ function unloggedWarnings(unlogged: SwitchoverObservations["unlogged"]): readonl
       ? `unlogged sequences in database "${each.database}" are reset: ${listOf(each.sequences)}`
       : [],
   );
+  return [...losses, ...resets];
+}
+
+function unloggedWarnings(unlogged: SwitchoverObservations["unlogged"]): readonly string[] {
+  if ("error" in unlogged) return [`could not check for unlogged tables: ${unlogged.error}`];
   const failed = unlogged.filter((each) => "error" in each);
   const failures = [...Map.groupBy(failed, ({ error }) => error)].map(([error, group]) => {
     const names = listOf(group.map(({ database }) => `database "${database}"`));
     return `could not check for unlogged tables in ${names}: ${error}`;
   });
-  return [...losses, ...resets, ...failures];
+  return [...unloggedLosses(unlogged), ...failures];
 }
 
 /** With archive_mode = always, the old primary continues to archive as a standby. */

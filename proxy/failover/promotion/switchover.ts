@@ -26,6 +26,8 @@ import {
   type SwitchoverObservations,
   standbyWarning,
   switchoverWarnings,
+  UNLOGGED_LOSS_HINT,
+  unloggedLosses,
 } from "../../../core/failover/promotion/switchover_warnings.ts";
 import {
   type Conninfo,
@@ -107,9 +109,16 @@ export class Switchover {
    * Runs before the request is queued, because its checkpoint is slow. That shortens the one for
    * which clients wait. A dry run has no checkpoint.
    */
-  async check(nodes: SwitchoverNodes, { dryRun = false }): Promise<AdminResult> {
+  async check(nodes: SwitchoverNodes, { dryRun = false, force = false }): Promise<AdminResult> {
     try {
-      const warnings = switchoverWarnings(await this.#observe(nodes));
+      const observed = await this.#observe(nodes);
+      const warnings = switchoverWarnings(observed);
+      const losses = unloggedLosses(observed.unlogged);
+      // A dry run continues, since it is also the preview of a forced switchover.
+      if (losses.length > 0 && !force && !dryRun) {
+        const why = `cannot switch over to node ${nodes.to}: ${losses.join("; ")}`;
+        return { kind: "refused", why, detail: UNLOGGED_LOSS_HINT };
+      }
       const checkpoint = (on: Backend) => queryRows(on, "CHECKPOINT", CHECKPOINT_TIMEOUT_MS);
       if (!dryRun) await this.#on(nodes.from, checkpoint, CHECKPOINT_TIMEOUT_MS);
       await this.#onBoth(nodes, (primary, target) =>

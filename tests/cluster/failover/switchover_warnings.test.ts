@@ -82,6 +82,12 @@ pgTest("a dry run and the switchover list what is lost or stranded", async () =>
     await standby.sql("SELECT pg_wal_replay_resume()");
 
     expect(await pcp(pgpool, "promote_node", "1", "-s")).toMatchObject({
+      code: 1,
+      stderr: expect.stringMatching(/lose their rows: public."Cart".*public.ticket.*--force/s),
+    });
+    expect(await primary.value(`TABLE "Cart"`)).toBe("1");
+
+    expect(await pcp(pgpool, "promote_node", "1", "-s", "--force")).toMatchObject({
       code: 0,
       stdout: expect.stringContaining("Command Successful"),
       stderr: dryRun.stderr,
@@ -99,6 +105,8 @@ pgTest("a detached standby keeps its slot on the old primary", async () => {
   const detached = await primary.createStandby({ primary_slot_name: "detached" });
   await untilStreaming(target);
   await withPgpool(scope, [primary, target, detached], config, async ({ pgpool }) => {
+    // An empty table needs no --force.
+    await primary.sql("CREATE UNLOGGED TABLE empty (id serial)");
     await pcp(pgpool, "detach_node", "2");
     await untilStatuses(pgpool, "up up down");
     const { stderr } = await pcp(pgpool, "promote_node", "1", "-s");

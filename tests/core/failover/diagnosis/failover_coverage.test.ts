@@ -72,7 +72,7 @@ test("three synchronous servers are fully covered", () => {
     "note: primary host or network failure: a standby is promoted after synchronous fencing",
     "note: primary failure while pgpool is stopped: a standby is promoted at startup if all standbys respond",
     "note: data loss in a failover: none, except in sessions that lower synchronous_commit",
-    "note: switchover: available, but it empties unlogged tables and can strand slots and standbys",
+    "note: switchover: available, but it needs --force with unlogged data and can strand slots and standbys",
     'note: old primary: "pgpool rejoin" makes it a standby with pg_rewind',
   ]);
 });
