@@ -10,18 +10,18 @@ export type CatchUpRequest = SwitchoverNodes & {
   readonly allowsFailedPrimary?: boolean;
 };
 
-/** A transaction that pgpool commits on the primary, to delimit the commits before it. */
-export type WalMarker = {
-  readonly xid: bigint;
+export type PrimarySample = {
+  /** One more than the highest ID of a transaction that had ended. */
+  readonly nextXid: bigint;
+  /** A transaction with an ID was open. */
+  readonly hasWriters: boolean;
   /** Follows the commit records of all transactions that had ended. */
   readonly lsn: bigint;
-  /** Another transaction with an ID was open. */
-  readonly hasWriters: boolean;
 };
 
-/** Whether no transaction can have committed after `first` and before `second`. */
-export const isIdleBetween = (first: WalMarker, second: WalMarker): boolean =>
-  !first.hasWriters && second.xid === first.xid + 1n;
+/** Whether `first.lsn` still covers every commit, and no other is under way. */
+export const isIdleBetween = (first: PrimarySample, second: PrimarySample): boolean =>
+  !first.hasWriters && !second.hasWriters && first.nextXid === second.nextXid;
 
 export const lagMessage = (
   { from, to }: SwitchoverNodes,

@@ -10,7 +10,7 @@ import {
   type CatchUpRequest,
   isIdleBetween,
   lagMessage,
-  type WalMarker,
+  type PrimarySample,
 } from "../../../core/failover/promotion/catch_up.ts";
 import type { SwitchoverNodes } from "../../../core/failover/promotion/switchover.ts";
 import { parseLsn } from "../../../core/failover/servers/lsn.ts";
@@ -28,7 +28,8 @@ import { promotionLogin } from "./promotion_queries.ts";
 
 const QUERY_TIMEOUT_MS = 3000;
 const POLL_MS = 20;
-const READ_ONLY_SQL_TRANSACTION = "25006";
+/** Raised for WAL functions during recovery. */
+const NOT_IN_PREREQUISITE_STATE = "55000";
 /** How long the primary must be free of writes. */
 const IDLE_MS = 200;
 /** A round that began later could time out on a standby that has no lag. */
@@ -46,7 +47,7 @@ export class CatchUp {
   /** Does not affect clients. Returns the reason for a refusal, if any. */
   check(request: CatchUpRequest): Promise<string | undefined> {
     return this.#failureOf(request, async () => {
-      await this.#awaitMarker(request, performance.now() + CATCH_UP_TIMEOUT_MS);
+      await this.#awaitReplay(request, performance.now() + CATCH_UP_TIMEOUT_MS);
     });
   }
 
@@ -58,34 +59,37 @@ export class CatchUp {
       await this.#terminateWriters(from);
       do {
         const idle = sleep(IDLE_MS, this.#signal);
-        const marker = await this.#awaitMarker(request, deadline);
+        const first = await this.#awaitReplay(request, deadline);
+        if (first === undefined) return;
         await idle;
-        if (marker === undefined || isIdleBetween(marker, await this.#on(from, writeMarker)))
-          return;
+        if (isIdleBetween(first, await this.#on(from, samplePrimary))) return;
       } while (performance.now() < deadline - LAST_ROUND_MS);
       throw new Error(`node ${from} still receives writes that do not pass through this pgpool`);
     });
   }
 
-  /** Throws unless the target replays a new marker in time. Undefined if it is already promoted. */
-  async #awaitMarker(nodes: SwitchoverNodes, deadline: number): Promise<WalMarker | undefined> {
+  /** Returns a sample that the target has replayed, or throws. Undefined if it is already promoted. */
+  async #awaitReplay(nodes: SwitchoverNodes, deadline: number): Promise<PrimarySample | undefined> {
     const { from, to } = nodes;
-    // Read before the marker is written, so a standby of this primary cannot be past it.
-    let replayed = await this.#on(to, queryReplayLsn);
-    if (replayed === undefined) return undefined;
-    const marker = await this.#on(from, writeMarker);
-    if (replayed > marker.lsn) throw new Error(`node ${to} does not replicate from node ${from}`);
+    // Read first, so that a standby of this primary cannot be past the sample.
+    const start = await this.#on(to, queryReplayLsn);
+    if (start === undefined) return undefined;
+    const current = await this.#on(from, samplePrimary);
+    if (start > current.lsn) throw new Error(`node ${to} does not replicate from node ${from}`);
+    // Needless WAL could take the other standbys past the point of the promotion.
+    if (start === current.lsn) return current;
+    const sample = await this.#on(from, sampleAndFlush);
     const poll = async (target: Backend) => {
       for (;;) {
         const lsn = await queryReplayLsn(target);
-        if (lsn === undefined || lsn >= marker.lsn || performance.now() >= deadline) return lsn;
+        if (lsn === undefined || lsn > sample.lsn || performance.now() >= deadline) return lsn;
         await sleep(POLL_MS, this.#signal);
       }
     };
-    replayed = await this.#on(to, poll, CATCH_UP_TIMEOUT_MS + QUERY_TIMEOUT_MS);
+    const replayed = await this.#on(to, poll, CATCH_UP_TIMEOUT_MS + QUERY_TIMEOUT_MS);
     if (replayed === undefined) throw new Error(`node ${to} was promoted meanwhile`);
-    if (replayed >= marker.lsn) return marker;
-    throw new Error(lagMessage(nodes, marker.lsn - replayed, CATCH_UP_TIMEOUT_MS));
+    if (replayed >= sample.lsn) return sample;
+    throw new Error(lagMessage(nodes, sample.lsn - replayed, CATCH_UP_TIMEOUT_MS));
   }
 
   /** A statement keeps running after pgpool closes its connection. On failure it must end by itself. */
@@ -109,10 +113,10 @@ export class CatchUp {
   async #hasFailed(node: NodeId, error: unknown): Promise<boolean> {
     if (error instanceof QueryFailed && error.node === node) {
       const { cause } = error;
-      const isStandby = cause instanceof BackendRefused && cause.code === READ_ONLY_SQL_TRANSACTION;
+      const isStandby = cause instanceof BackendRefused && cause.code === NOT_IN_PREREQUISITE_STATE;
       return isStandby || ["refused", "failing"].includes(classifyFailure(cause));
     }
-    return await this.#on(node, writeMarker).then(
+    return await this.#on(node, samplePrimary).then(
       () => false,
       (next: QueryFailed) => this.#hasFailed(node, next),
     );
@@ -148,19 +152,22 @@ async function queryReplayLsn(backend: Backend): Promise<bigint | undefined> {
 const hasWritersSql = `EXISTS (SELECT FROM pg_catalog.pg_locks
   WHERE locktype = 'transactionid' AND granted AND pid <> pg_catalog.pg_backend_pid())`;
 
-/**
- * The flush position would miss asynchronous commits. The marker's own commit has the WAL flushed up to the
- * insert position. The order of the statements matters: see `WalMarker`.
- */
-const markerSql = `SET synchronous_commit = local; SELECT pg_catalog.txid_current();
-  SELECT ${hasWritersSql}; SELECT pg_catalog.pg_current_wal_insert_lsn()`;
-
-async function writeMarker(backend: Backend): Promise<WalMarker> {
-  const [xid, hasWriters, position] = (await queryRows(backend, markerSql)).map(([value]) => value);
+/** The statements must run in this order. The flush position would miss asynchronous commits. */
+async function sampleWith(backend: Backend, nextXidSql: string): Promise<PrimarySample> {
+  const sql = `SET synchronous_commit = local; SELECT ${nextXidSql}; SELECT ${hasWritersSql};
+    SELECT pg_catalog.pg_current_wal_insert_lsn()`;
+  const [nextXid, hasWriters, position] = (await queryRows(backend, sql)).map(([value]) => value);
   const lsn = parseLsn(position);
-  if (xid === undefined || lsn === undefined) throw new Error("unexpected result");
-  return { xid: BigInt(xid), lsn, hasWriters: hasWriters === "t" };
+  if (nextXid === undefined || lsn === undefined) throw new Error("unexpected result");
+  return { nextXid: BigInt(nextXid), hasWriters: hasWriters === "t", lsn };
 }
+
+const samplePrimary = (backend: Backend): Promise<PrimarySample> =>
+  sampleWith(backend, "pg_catalog.txid_snapshot_xmax(pg_catalog.txid_current_snapshot())");
+
+/** Commits an empty transaction. Without it, WAL up to the insert position may stay unsent for 15 s. */
+const sampleAndFlush = (backend: Backend): Promise<PrimarySample> =>
+  sampleWith(backend, "pg_catalog.txid_current() + 1");
 
 /** Skips commits that wait for a standby: terminating one would make it visible. */
 const terminateWritersSql = `SELECT pg_catalog.pg_terminate_backend(pid) FROM pg_catalog.pg_stat_activity

@@ -3,7 +3,7 @@ import { expect } from "bun:test";
 import { rmSync, writeFileSync } from "node:fs";
 import { CertificateAuthority } from "../harness/certificate_authority.ts";
 import { EtcdMembers } from "../harness/etcd.ts";
-import { type Config, pcp, primaryOf, script } from "../harness/failover_fixture.ts";
+import { type Config, Load, pcp, primaryOf, script } from "../harness/failover_fixture.ts";
 import {
   eventually,
   Postgres,
@@ -181,6 +181,28 @@ for (const [store, workers] of [
     180_000,
   );
 }
+
+tests.watchdog(
+  "a forwarded switchover or detach that would lose commits is rolled back with the reason",
+  async () => {
+    await using scope = new Scope();
+    const { primary, cluster, others, failover } = await fixture(scope, "watchdog");
+    await cluster.withDiagnostics(async () => {
+      const [{ pgpool }] = others as [WatchdogNode];
+      await primary.sql("CREATE TABLE acked (id int)");
+      const direct = new Load({ tcp: { host: primary.host, port: primary.port } }, 1);
+      scope.defer(() => direct.stop());
+      await direct.untilAcked(1);
+      const reason = "node 0 still receives writes";
+      expect((await pcp(pgpool, "promote_node", "1", "-s")).stderr).toContain(reason);
+      await untilPrimary(cluster.nodes, 0);
+      expect((await pcp(pgpool, "detach_node", "0")).stderr).toContain(reason);
+      await untilPrimary(cluster.nodes, 0);
+      expect(failover.calls()).toBe("");
+    });
+  },
+  180_000,
+);
 
 tests.watchdog(
   "logins at a pgpool that starts during the leader's failover wait for the next primary",
