@@ -1,13 +1,14 @@
 /** PGPOOL SET and RESET. Each change creates a new Config for the session. */
 
 import { ConfigError, PgpoolError } from "../base/errors.ts";
+import { logRank } from "../log/log.ts";
 import type { ParamDef, Value } from "./parameters/param.ts";
 import { type ParamName, paramNames, params } from "./parameters/params.ts";
 import type { Config } from "./schema.ts";
 import { targetOf } from "./settings.ts";
 import { parseValue } from "./value.ts";
 
-/** The parameter cannot be set or the value is invalid. ERROR XX000; the session continues. */
+/** The parameter cannot be set or the value is invalid. The session continues. */
 export class SettingRefused extends PgpoolError {}
 
 /** @throws SettingRefused */
@@ -27,13 +28,30 @@ export function resetParameter(config: Config, base: Config, name: string): Conf
   return withValue(config, paramName, base[paramName]);
 }
 
-/** Reapplies the session's overrides after a reload. */
+/**
+ * For users other than superusers, who may not log less or idle longer than `base` allows.
+ *
+ * @throws SettingRefused
+ */
+export function refuseRelaxing(config: Config, base: Config, name: string): void {
+  const { name: paramName } = findSessionParam(name);
+  if (!isRelaxed(paramName, config, base)) return;
+  throw new SettingRefused(`permission denied to set parameter "${paramName}"`, {
+    sqlstate: INSUFFICIENT_PRIVILEGE,
+    detail: "Only superusers can log less or allow a longer idle time than the configuration does.",
+  });
+}
+
+const INSUFFICIENT_PRIVILEGE = "42501";
+
+/** Reapplies the session's overrides after a reload, except those that would relax a changed value. */
 export function rebase(config: Config, base: Config, reloaded: Config): Config {
-  return sessionNames.reduce(
-    (result, name) =>
-      config[name] === base[name] ? result : withValue(result, name, config[name]),
-    reloaded,
-  );
+  const isKept = (name: SessionName) =>
+    config[name] !== base[name] &&
+    (reloaded[name] === base[name] || !isRelaxed(name, config, reloaded));
+  return sessionNames
+    .filter(isKept)
+    .reduce((result, name) => withValue(result, name, config[name]), reloaded);
 }
 
 type SessionName = {
@@ -43,6 +61,28 @@ type SessionName = {
 const sessionNames = paramNames.filter(
   (name): name is SessionName => params[name].context === "session",
 );
+
+/** A higher number logs more or disconnects sooner. Undefined if the choice is the client's. */
+const STRICTNESS: Record<SessionName, ((config: Config) => number) | undefined> = {
+  log_statement: (config) => Number(config.log_statement),
+  log_per_node_statement: (config) => Number(config.log_per_node_statement),
+  log_client_messages: (config) => Number(config.log_client_messages),
+  log_backend_messages: (config) =>
+    params.log_backend_messages.values.indexOf(config.log_backend_messages),
+  log_error_verbosity: (config) => Number(config.log_error_verbosity !== "terse"),
+  log_min_messages: (config) => -logRank(config.log_min_messages),
+  client_idle_limit: (config) => -(config.client_idle_limit || Infinity),
+  client_idle_limit_in_recovery: (config) => -(config.client_idle_limit_in_recovery || Infinity),
+  client_min_messages: undefined,
+  notice_per_node_statement: undefined,
+  allow_sql_comments: undefined,
+  check_unlogged_table: undefined,
+};
+
+function isRelaxed(name: SessionName, config: Config, base: Config): boolean {
+  const strictnessOf = STRICTNESS[name];
+  return strictnessOf !== undefined && strictnessOf(config) < strictnessOf(base);
+}
 
 function findSessionParam(name: string): { readonly name: SessionName; readonly row: ParamDef } {
   const target = withSessionError(() => targetOf(name));

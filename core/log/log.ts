@@ -59,7 +59,7 @@ export function isLogged(severity: LogSeverity, minMessages: MessageLevel): bool
   return logRank(LEVEL_OF[severity]) >= logRank(minMessages);
 }
 
-const logRank = (level: MessageLevel): number =>
+export const logRank = (level: MessageLevel): number =>
   level === "log" ? LEVEL_NUMBER.error + 0.5 : LEVEL_NUMBER[level];
 
 /**

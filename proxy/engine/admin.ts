@@ -86,7 +86,7 @@ export function adminResponse(
     isolation,
     holders: () => redactHolders(view.holders(), client.request.pool, view.base),
   };
-  const response = executeAdmin(commandOf(analysis), filtered);
+  const response = executeAdmin(commandOf(analysis), filtered, isSuperuser(client));
   if (response.kind === "done") client.configure(response.config);
   if (response.kind === "error") {
     const { message, detail, hint } = response.error;

@@ -2,7 +2,7 @@
 
 import { PgpoolError } from "../../base/errors.ts";
 import type { Config } from "../../config/schema.ts";
-import { resetParameter, setParameter } from "../../config/session.ts";
+import { refuseRelaxing, resetParameter, setParameter } from "../../config/session.ts";
 import { isSentToClient } from "../../log/log.ts";
 import type { PgpoolCommand } from "../../sql/syntax/pgpool_command.ts";
 import { commandComplete, noticeResponse, toErrorResponse } from "../../wire/backend.ts";
@@ -72,16 +72,20 @@ export type AdminResponse =
   | { readonly kind: "error"; readonly error: PgpoolError };
 
 /** Returns an error response for an invalid command instead of throwing. */
-export function executeAdmin(command: AdminCommand, view: AdminView): AdminResponse {
+export function executeAdmin(
+  command: AdminCommand,
+  view: AdminView,
+  isSuperuser = false,
+): AdminResponse {
   try {
-    return response(command, view);
+    return response(command, view, isSuperuser);
   } catch (error) {
     if (error instanceof PgpoolError) return { kind: "error", error };
     throw error;
   }
 }
 
-function response(command: AdminCommand, view: AdminView): AdminResponse {
+function response(command: AdminCommand, view: AdminView, isSuperuser: boolean): AdminResponse {
   const { config, base } = view;
   switch (command.kind) {
     case "pool_show":
@@ -90,8 +94,11 @@ function response(command: AdminCommand, view: AdminView): AdminResponse {
       return { kind: "table", table: pgpoolShow(config, command.name) };
     case "show_all":
       return { kind: "table", table: pgpoolShowAll(config) };
-    case "set":
-      return done("SET", setParameter(config, command.name, command.value));
+    case "set": {
+      const changed = setParameter(config, command.name, command.value);
+      if (!isSuperuser) refuseRelaxing(changed, base, command.name);
+      return done("SET", changed);
+    }
     case "set_default":
     case "reset":
       return done("SET", resetParameter(config, base, command.name));

@@ -2,6 +2,7 @@ import { describe, expect, test } from "bun:test";
 import { reloadConfig } from "../../../core/config/reload.ts";
 import {
   rebase,
+  refuseRelaxing,
   resetParameter,
   SettingRefused,
   setParameter,
@@ -222,6 +223,33 @@ describe("session-level settings", () => {
     const reloaded = load("log_statement = off client_idle_limit = 20 log_connections = on").config;
     const after = rebase(own, base, reloaded);
     expect(after).toEqual({ ...reloaded, log_statement: true });
+  });
+
+  test("yield to a reload that is stricter", () => {
+    const own = setParameter(setParameter(base, "client_idle_limit", "8"), "log_statement", "on");
+    const limitAfter = (text: string) => rebase(own, base, load(text).config).client_idle_limit;
+    expect([5, 9, 0].map((limit) => limitAfter(`client_idle_limit = ${limit}`))).toEqual([5, 8, 8]);
+  });
+
+  test.each([
+    ["log_statement", "on", ["on"], ["off"]],
+    ["log_statement", "off", ["on", "off"], []],
+    ["log_per_node_statement", "on", ["on"], ["off"]],
+    ["log_client_messages", "on", ["on"], ["off"]],
+    ["log_backend_messages", "terse", ["verbose"], ["none"]],
+    ["log_error_verbosity", "verbose", ["default"], ["terse"]],
+    ["log_min_messages", "warning", ["debug1", "notice"], ["error", "log", "fatal", "panic"]],
+    ["client_idle_limit", "10", ["1", "10"], ["0", "11"]],
+    ["client_idle_limit", "0", ["0", "999"], []],
+    ["client_idle_limit_in_recovery", "10", ["-1", "5"], ["0", "11"]],
+    ["client_idle_limit_in_recovery", "-1", ["-1"], ["0", "1"]],
+    ["client_min_messages", "notice", ["error", "log"], []],
+  ])("with %s = %s, an ordinary user may set %j but not %j", (name, value, allowed, refused) => {
+    const { config } = load(`${name} = ${value}`);
+    const set = (text: string) => () =>
+      refuseRelaxing(setParameter(config, name, text), config, name);
+    for (const text of allowed) expect(set(text)).not.toThrow();
+    for (const text of refused) expect(set(text)).toThrow("permission denied");
   });
 
   test.each([
