@@ -1,12 +1,13 @@
 /** Refuses a URL without a password at startup if pgpool would have to refuse all of its clients. */
 
 import { ConfigError } from "../../core/base/errors.ts";
+import type { NodeId } from "../../core/base/state.ts";
 import { type Config, isUsed } from "../../core/config/schema.ts";
+import { ServerTrust } from "../../proxy/auth/server_trust.ts";
 import { srCheckLogin } from "../../proxy/failover/health/probes.ts";
-import { backendLoginOf, reasonOf } from "../../proxy/server/connection.ts";
-import { isDenied } from "../../proxy/server/login_refused.ts";
-import { hasOwnIdentity } from "../../proxy/server/own_identity.ts";
-import { openAnonymously } from "../../proxy/server/server_trust.ts";
+import { type ProbeDeps, withBackend } from "../../proxy/server/connection.ts";
+import { hasOwnIdentity, runsIdentServer } from "../../proxy/server/own_identity.ts";
+import { localInterfaces, lookupHost } from "../server/process/host_lookup.ts";
 import type { ServerFiles } from "./check.ts";
 import { createProbeDeps } from "./check_servers.ts";
 import type { TestedServers } from "./url_setup.ts";
@@ -21,21 +22,41 @@ export async function requireServerTrust(
 ): Promise<void> {
   if (!config.enable_pool_hba || !(await hasOwnIdentity(config))) return;
   const deps = createProbeDeps(config, files);
-  const login = backendLoginOf(deps, srCheckLogin(config));
   for (const { id, hostname, port } of config.backends.filter(isUsed)) {
     if (down.includes(id)) continue;
-    try {
-      const signal = AbortSignal.timeout(LOGIN_TIMEOUT_MS);
-      (await openAnonymously(deps.backendDeps(), deps.addressOf(id), login, signal)).close();
-    } catch (error) {
-      if (!isDenied(error)) continue; // each client login repeats the check
-      throw new ConfigError(
-        `clients need a password, because the server at "${hostname}", port ${port} admits pgpool but may not admit them`,
-        {
-          detail: reasonOf(error),
-          hint: `Choose a password, set it in PGPASSWORD or in the URL, and run this command again. Clients then log in to pgpool as "${login.user}" with that password. The server does not need to know it.`,
-        },
-      );
-    }
+    // Each client login repeats a check that fails here.
+    const reason = await whyNotTrusted(deps, id).catch(() => undefined);
+    if (reason === undefined) continue;
+    throw new ConfigError(
+      `clients need a password, because the server at "${hostname}", port ${port} admits pgpool but may not admit them`,
+      {
+        detail: reason,
+        hint: `Choose a password, set it in PGPASSWORD or in the URL, and run this command again. Clients then log in to pgpool as "${config.sr_check_user}" with that password. The server does not need to know it.`,
+      },
+    );
   }
+}
+
+/** The result for a client on this host. */
+async function whyNotTrusted(deps: ProbeDeps, node: NodeId): Promise<string | undefined> {
+  const login = srCheckLogin(deps.config());
+  const target = {
+    deps: deps.backendDeps(),
+    address: deps.addressOf(node),
+    startup: { ...login, replication: false, physicalReplication: false },
+    interfaces: localInterfaces(),
+    resolve: lookupHost,
+    runsIdentServer,
+    internalLogins: () => [],
+  };
+  const limit = { timeoutMs: LOGIN_TIMEOUT_MS, signal: new AbortController().signal };
+  return await withBackend(deps, node, login, limit, async (backend) => {
+    if (backend.demand !== "trust") return undefined;
+    return await new ServerTrust(() => 0).whyNotTrusted({
+      target,
+      client: { peer: { kind: "tcp", host: "127.0.0.1", port: 0 } },
+      fingerprint: undefined,
+      withConnection: (work) => work(backend),
+    });
+  });
 }

@@ -2,7 +2,6 @@
 
 import type { HbaRule } from "./hba.ts";
 import { databaseMatcher, type NameMatcher, userMatcher } from "./hba_names.ts";
-import { requiresServerTrust } from "./hba_options.ts";
 import type { IdentLine } from "./ident_map.ts";
 import { asV4Range, type IpAddress, type IpRange, masked } from "./ip.ts";
 
@@ -20,7 +19,6 @@ export class HbaRules {
   /** The lines of pool_ident.conf. */
   readonly identMaps: readonly IdentLine[];
   readonly usesReplicationKeyword: boolean;
-  readonly #anonymousUsers: readonly NameMatcher[];
   /** Ascending positions of rules, by the user, database or address range that they require. */
   readonly #positions = new Map<string, number[]>();
   readonly #masks = new Map<string, Uint8Array>();
@@ -33,9 +31,6 @@ export class HbaRules {
       users: userMatcher(rule.users),
     }));
     this.usesReplicationKeyword = this.#rules.some(({ databases }) => databases.replication);
-    this.#anonymousUsers = this.#rules
-      .filter(({ rule }) => requiresServerTrust(rule.options))
-      .map(({ users }) => users);
     for (const [position, indexed] of this.#rules.entries()) {
       for (const key of this.#keysOf(indexed)) {
         const positions = this.#positions.get(key);
@@ -54,14 +49,6 @@ export class HbaRules {
   get requiresTls(): boolean {
     const tcp = this.rules.filter(({ type, method }) => type !== "local" && method !== "reject");
     return tcp.length > 0 && tcp.every(({ type }) => type === "hostssl");
-  }
-
-  /** Whether a rule with `require_server_trust` may match this user, whose clients share connections. */
-  requiresServerTrust(user: string): boolean {
-    return this.#anonymousUsers.some(
-      ({ all, names, groups, patterns }) =>
-        all || names.has(user) || groups.length > 0 || patterns.some((each) => each.test(user)),
-    );
   }
 
   /** The rules that may match this client, in file order. */

@@ -11,6 +11,10 @@ import { parseValue } from "./value.ts";
 /** The parameter cannot be set or the value is invalid. The session continues. */
 export class SettingRefused extends PgpoolError {}
 
+class SettingDenied extends SettingRefused {
+  override readonly sqlstate = "42501";
+}
+
 /** @throws SettingRefused */
 export function setParameter(config: Config, name: string, text: string): Config {
   const { name: paramName, row } = findSessionParam(name);
@@ -36,13 +40,10 @@ export function resetParameter(config: Config, base: Config, name: string): Conf
 export function refuseRelaxing(config: Config, base: Config, name: string): void {
   const { name: paramName } = findSessionParam(name);
   if (!isRelaxed(paramName, config, base)) return;
-  throw new SettingRefused(`permission denied to set parameter "${paramName}"`, {
-    sqlstate: INSUFFICIENT_PRIVILEGE,
+  throw new SettingDenied(`permission denied to set parameter "${paramName}"`, {
     detail: "Only superusers can log less or allow a longer idle time than the configuration does.",
   });
 }
-
-const INSUFFICIENT_PRIVILEGE = "42501";
 
 /** Reapplies the session's overrides after a reload, except those that would relax a changed value. */
 export function rebase(config: Config, base: Config, reloaded: Config): Config {

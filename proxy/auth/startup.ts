@@ -36,6 +36,7 @@ import {
 } from "../../core/auth/hba_options.ts";
 import type { ScramKeyCache } from "../../core/auth/key_cache.ts";
 import type { Credential } from "../../core/auth/password.ts";
+import type { PoolKey } from "../../core/auth/pool_key.ts";
 import {
   authenticateMd5,
   authenticateScram,
@@ -66,8 +67,12 @@ export type LoginDeps = {
   readonly hasPasswordSource?: boolean;
   readonly interfaces: readonly LocalInterface[];
   resolve(lookup: HostLookup): Promise<readonly string[]>;
+  /** Whether servers can identify pgpool by `ident`. */
+  readonly runsIdentServer?: (() => Promise<boolean>) | undefined;
   /** The user's pool_passwd entry. */
   credentialOf(user: string): Credential | undefined;
+  /** The key for AES passwords in pgpool.conf. */
+  poolKey?(): PoolKey | undefined;
   /** The reason for a missing entry, other than that the file lacks it. */
   passwordProblem?(): string | undefined;
   /** auth_query lookups for users missing from pool_passwd. */
@@ -289,6 +294,19 @@ export class Authenticator {
     return this.#reliesOnServerTrust;
   }
 
+  /** Whether neither a rule of pool_hba.conf nor a password has admitted the client so far. */
+  get isAnonymous(): boolean {
+    return this.#access.hbaMethod === undefined && this.#proof?.kind !== "verified";
+  }
+
+  /** Whether `authenticateLocally` has a password to check. */
+  async hasStoredPassword(): Promise<boolean> {
+    await this.#lookUp();
+    if (this.#outage !== undefined) throw this.#outage;
+    const { credential } = this.#access.login;
+    return credential !== undefined && credential.kind !== "unusable";
+  }
+
   /** Runs auth_query once, before prompting the client, if pool_passwd has no entry. */
   async #lookUp(): Promise<void> {
     if (this.#isLookedUp) return;
@@ -304,6 +322,8 @@ export class Authenticator {
 
   /** Authenticates by pool_hba.conf or pool_passwd when no server will verify the client. */
   async authenticateLocally(): Promise<void> {
+    // Without a rule, only the server has trusted the client.
+    if (this.isAnonymous && this.#proof?.kind === "trusted") this.#proof = undefined;
     if (this.#proof === undefined) await this.#lookUp();
     if (this.#outage !== undefined && this.#proof === undefined) throw this.#outage;
     const { login } = this.#access;

@@ -3,6 +3,7 @@
 import type { Log, Random } from "../../core/base/ports.ts";
 import type { Config } from "../../core/config/schema.ts";
 import type { PoolEffects } from "../../core/sql/analysis/pool_effects.ts";
+import type { ServerTrust } from "../auth/server_trust.ts";
 import type { LoginDeps } from "../auth/startup.ts";
 import type { BackendSet } from "../pool/backend_set.ts";
 import type { SharedPools } from "../pool/shared/shared_pools.ts";
@@ -59,7 +60,7 @@ export interface ProcessState {
 export interface EngineServices extends PoolingEngine {
   readonly process: ProcessState;
   readonly log: Log;
-  readonly auth: { readonly login: LoginDeps };
+  readonly auth: { readonly login: LoginDeps; readonly serverTrust: ServerTrust };
   readonly routing: RoutingEngine & Pick<ForwardingOptions, "commonRequests">;
   readonly connections: {
     /** Whether a client may be given these connections now. */

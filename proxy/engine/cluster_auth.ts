@@ -4,6 +4,7 @@ import { authEntryOf } from "../../core/config/auth_query.ts";
 import { type PoolServer, serverOf } from "../../core/config/pools/resolve.ts";
 import type { Config } from "../../core/config/schema.ts";
 import { AuthQueryRouter } from "../auth/auth_query_router.ts";
+import { ServerTrust } from "../auth/server_trust.ts";
 import type { LoginDeps } from "../auth/startup.ts";
 import type { BackendAddress } from "../server/backend.ts";
 
@@ -32,6 +33,7 @@ interface AuthCluster {
 
 export class ClusterAuth {
   login: LoginDeps;
+  readonly serverTrust = new ServerTrust(() => performance.now());
   readonly #process: AuthProcess;
   readonly #cluster: AuthCluster;
   /** Runs lookups on this cluster's primary, also for the clients of other clusters. */
@@ -45,6 +47,7 @@ export class ClusterAuth {
   }
 
   reconfigure(): void {
+    this.serverTrust.clear();
     this.login = this.#currentLogin();
   }
 

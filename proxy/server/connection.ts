@@ -156,8 +156,10 @@ export async function openAs(
   );
 }
 
+type SecretDeps = Pick<ProbeDeps, "config" | "credentialOf" | "poolKey">;
+
 export function backendLoginOf(
-  deps: ProbeDeps,
+  deps: SecretDeps,
   login: InternalLogin,
   settings: { readonly [name: string]: string } = {},
 ): BackendLogin {
@@ -196,7 +198,7 @@ export async function clearPasswordOf(
 }
 
 /** The configured password if any, else the password file or command, else pool_passwd. */
-function secretOf(deps: ProbeDeps, { user, password, parameter }: InternalLogin): BackendSecret {
+function secretOf(deps: SecretDeps, { user, password, parameter }: InternalLogin): BackendSecret {
   const credential =
     password === ""
       ? deps.credentialOf(user)

@@ -6,7 +6,6 @@
 
 import { isIP } from "node:net";
 import { BackendRefused } from "../../core/auth/client.ts";
-import type { HbaRules } from "../../core/auth/hba_index.ts";
 import { BackendUnavailable } from "../../core/base/errors.ts";
 import type { ServerIdentity } from "../../core/base/state.ts";
 import {
@@ -27,13 +26,11 @@ import type { EngineControl } from "./engine_control.ts";
 import { LoginBackoff } from "./login_backoff.ts";
 import { isDenied } from "./login_refused.ts";
 import { identifyServer, lineageOf, systemIdentifierOf } from "./server_identity.ts";
-import { openAnonymously } from "./server_trust.ts";
 
 interface EndpointEngine {
   readonly config: Config;
   readonly state: ClusterState;
   readonly backendDeps: BackendDeps;
-  readonly auth: { readonly login: { readonly hba: HbaRules | "broken" | undefined } };
   readonly control: Pick<EngineControl, "checkPrimary" | "reached">;
   addressOf(node: NodeId): BackendAddress;
   readonly connections: {
@@ -122,16 +119,13 @@ export class Endpoints {
     signal: AbortSignal,
   ): Promise<Backend> {
     const { backendDeps, config } = this.#engine;
-    const { hba } = this.#engine.auth.login;
-    const isAnonymous = hba !== "broken" && hba?.requiresServerTrust(login.user) === true;
-    const open = isAnonymous ? openAnonymously : openBackend;
     this.#backoffs[node] ??= new LoginBackoff(() => performance.now());
     return this.#backoffs[node].run(config.server_login_retry * 1000, (onAccepted) => {
       const secretFor: BackendLogin["secretFor"] = (method) => {
         onAccepted();
         return login.secretFor(method);
       };
-      return open(backendDeps, address, { ...login, secretFor }, signal);
+      return openBackend(backendDeps, address, { ...login, secretFor }, signal);
     });
   }
 

@@ -7,9 +7,11 @@ import { type Config, isUsed } from "../../core/config/schema.ts";
 export async function hasOwnIdentity({ backends }: Config): Promise<boolean> {
   const isIdentified = backends
     .filter(isUsed)
-    .some(({ hostname, tls }) => hostname === "" || hostname.startsWith("/") || tls.sslcert !== "");
+    .some(({ hostname, tls }) => isSocket(hostname) || tls.sslcert !== "");
   return isIdentified || (await runsIdentServer());
 }
+
+export const isSocket = (hostname: string): boolean => hostname === "" || hostname.startsWith("/");
 
 /** Port 113 in the state LISTEN. */
 const IDENT_LISTENER = /^ *\d+: [0-9A-F]+:0071 \S+ 0A /m;

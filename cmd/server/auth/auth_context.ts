@@ -17,6 +17,7 @@ import { keyDerivation } from "../../../proxy/auth/key_derivation.ts";
 import { PamHelpers } from "../../../proxy/auth/pam/helpers.ts";
 import type { LoginDeps } from "../../../proxy/auth/startup.ts";
 import type { BackendDeps } from "../../../proxy/server/backend.ts";
+import { runsIdentServer } from "../../../proxy/server/own_identity.ts";
 import { PasswordSource } from "../../../proxy/server/passwords/source.ts";
 import type { Transport } from "../../../proxy/transport/conn.ts";
 import { pamHelperProgram } from "../../cli/self.ts";
@@ -107,7 +108,9 @@ export class AuthContext {
       hasPasswordSource: hasPasswordSource(config),
       interfaces: localInterfaces(),
       resolve: lookupHost,
+      runsIdentServer,
       credentialOf: (user) => this.passwords.credentialOf(user),
+      poolKey: () => this.passwords.key,
       passwordProblem: () => this.passwords.problem,
       serverPasswords: this.serverPasswords,
       loginChecks: loginChecksOf(transport, {

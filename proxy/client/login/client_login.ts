@@ -6,7 +6,7 @@
 import type { LoginAttempt } from "../../../core/auth/failed_logins.ts";
 import { AuthenticationFailed, NotAccepting, TooManyClients } from "../../../core/base/errors.ts";
 import type { Log } from "../../../core/base/ports.ts";
-import { mainNode, primaryOrMain } from "../../../core/base/state.ts";
+import { mainNode, type NodeId, primaryOrMain } from "../../../core/base/state.ts";
 import { hasMessageFor } from "../../../core/config/client_errors.ts";
 import { hasSharedPools, usesSharedPool } from "../../../core/config/pool_limits.ts";
 import { loginBodySizeMax } from "../../../core/wire/frame.ts";
@@ -47,6 +47,7 @@ import { resolveRequest } from "./pool_request.ts";
 import { withStandby } from "./pool_target.ts";
 import { isLoadBalancer, readProxyHeader } from "./proxy_header.ts";
 import { beginLogin, openSet } from "./server_logins.ts";
+import { isKnownAsTrusted, requireTrustOrPassword, type TrustedLogin } from "./trust_check.ts";
 import { rejectUnlisted } from "./unlisted_database.ts";
 
 /** The engine's list of clients (`Clients`). */
@@ -306,12 +307,50 @@ export class ClientLogin implements ConnHandler {
       async (authenticator) => {
         const former = this.#engine.state.primary;
         this.set = await this.#acquireSet(authenticator, named, slot);
+        await this.#checkTrust(authenticator, named, this.set);
         return { set: this.set, former };
       },
     );
     const { primary } = this.#engine.state;
     if (primary !== undefined && primary !== former) set.backends[primary]?.onPromoted();
     this.#admit(channel, named, set);
+  }
+
+  /** If the client is refused, the connections return to the pool. */
+  async #checkTrust(
+    authenticator: Authenticator,
+    request: StartupRequest,
+    set: BackendSet,
+  ): Promise<void> {
+    if (!authenticator.isAnonymous) return;
+    const engine = this.#engine;
+    const node = request.standby ?? primaryOrMain(engine.state);
+    const backend = set.backends[node ?? -1] ?? set.backends.find(Boolean);
+    if (backend === undefined) throw allNodesDown();
+    const login: TrustedLogin = {
+      request,
+      node: backend.node,
+      client: this.conn,
+      fingerprint: set.loginInfo?.fingerprint,
+      withConnection: (work) => work(backend),
+    };
+    try {
+      await requireTrustOrPassword(engine, authenticator, login, this.#log);
+    } catch (error) {
+      this.set = undefined;
+      engine.connections.release(set);
+      throw error;
+    }
+  }
+
+  #sharedLogin(request: StartupRequest, pools: UserPools, node: NodeId): TrustedLogin {
+    return {
+      request,
+      node,
+      client: this.conn,
+      fingerprint: pools.fingerprint,
+      withConnection: (work) => pools.runCheck(node, work),
+    };
   }
 
   /** Logs in without a server. Returns false if the rest of the login must wait for RESUME. */
@@ -321,11 +360,14 @@ export class ClientLogin implements ConnHandler {
     this.#authenticator = await Authenticator.begin(engine.auth.login, channel, request.client);
     const cached = cachedLoginFor(request, engine);
     if (cached === undefined) return false;
-    const { pools, access, login } = cached;
+    const { pools, access, login, node } = cached;
     pools.clientCount++;
     this.#sharedPools = pools;
     const authenticator = await beginLogin(engine, channel, request, this.#authenticator);
-    if (!(await authenticator.reuse(access))) {
+    const needsTrust = access.authMethod === "trust" && authenticator.isAnonymous;
+    const isRefused =
+      needsTrust && !(await isKnownAsTrusted(engine, this.#sharedLogin(request, pools, node)));
+    if (isRefused || !(await authenticator.reuse(access))) {
       pools.clientCount--;
       this.#sharedPools = undefined;
       return false;
@@ -368,11 +410,12 @@ export class ClientLogin implements ConnHandler {
       if (this.#sharedPools !== undefined) this.#sharedPools.clientCount--;
       pools.clientCount++;
       this.#sharedPools = pools;
-      return {
-        mode: request.pool.mode,
-        pools,
-        login: await pools.admit(authenticator, startup.settings, node, signal),
-      };
+      const login = await pools.admit(authenticator, startup.settings, node, signal);
+      if (authenticator.isAnonymous) {
+        const trusted = this.#sharedLogin(request, pools, node);
+        await requireTrustOrPassword(this.#engine, authenticator, trusted, this.#log);
+      }
+      return { mode: request.pool.mode, pools, login };
     });
   }
 

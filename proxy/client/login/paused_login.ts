@@ -43,5 +43,5 @@ export function cachedLoginFor(
     cached.access.authMethod === "trust" ||
     hasForcedLogin(pool) ||
     login.credentialOf(pool.clientUser) !== undefined;
-  return isVerifiable ? { pools, ...cached } : undefined;
+  return isVerifiable ? { pools, node, ...cached } : undefined;
 }

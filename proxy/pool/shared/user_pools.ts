@@ -255,7 +255,7 @@ export class UserPools {
           node,
           catalog: deps.engine.relcache.catalogOf(this.database),
           log: deps.log,
-          withConnection: (work) => this.#runLockCheck(node, work),
+          withConnection: (work) => this.runCheck(node, work),
           countEviction: () => meters.countEviction(id),
           poolName: `user "${this.user}", database "${this.name}"`,
         }),
@@ -269,6 +269,11 @@ export class UserPools {
   /** By node id; undefined before the first use. */
   get pools(): readonly (ServerPool | undefined)[] {
     return this.#pools;
+  }
+
+  /** Of the last login. See `LoginInfo`. */
+  get fingerprint(): string | undefined {
+    return this.#loginInfo?.fingerprint;
   }
 
   get hasLoggedIn(): boolean {
@@ -393,8 +398,8 @@ export class UserPools {
     }
   }
 
-  /** Like a login, a lock check opens an extra connection if the pool releases none in time. */
-  async #runLockCheck(node: NodeId, check: (backend: Backend) => Promise<void>): Promise<void> {
+  /** Like a login, this opens an extra connection if the pool releases none in time. */
+  async runCheck<T>(node: NodeId, check: (backend: Backend) => Promise<T>): Promise<T> {
     const timeout = AbortSignal.timeout(LOCK_CHECK_ACQUIRE_TIMEOUT_MS);
     const options = { settings: noSettings, hasPriority: true, isBackground: true };
     let hasStarted = false;
@@ -403,7 +408,7 @@ export class UserPools {
       return check(backend);
     };
     try {
-      await this.runQuery(node, timeout, start, options);
+      return await this.runQuery(node, timeout, start, options);
     } catch (error) {
       if (hasStarted || !timeout.aborted) throw error;
       const use = (server: ServerConnection) =>
@@ -411,7 +416,7 @@ export class UserPools {
           server.markOutdated();
           throw cause;
         });
-      await this.#withDedicated(this.#directLogins, node, () => this.#open(node), use);
+      return await this.#withDedicated(this.#directLogins, node, () => this.#open(node), use);
     }
   }
 

@@ -1,4 +1,4 @@
-/** A URL without a password admits only the clients that the server would admit without pgpool. */
+/** Without a credential, pgpool admits only the clients that the server would admit directly. */
 import { expect } from "bun:test";
 import { chmodSync, existsSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
@@ -8,7 +8,10 @@ import {
   freePort,
   mustRun,
   ourBinary,
+  Pgpool,
+  type PgpoolOptions,
   Postgres,
+  RawClient,
   runCommand,
   Scope,
   testNeeding,
@@ -40,6 +43,65 @@ function commands(scope: Scope) {
     expect(existsSync(directory)).toBe(false);
   };
   return { serve, expectRefusal };
+}
+
+/** The PROXY protocol gives clients their addresses. */
+async function startWithoutHba(
+  scope: Scope,
+  host: string,
+  { port }: Postgres,
+  options: Omit<PgpoolOptions, "backends">,
+) {
+  const config = { proxy_protocol_addresses: "127.0.0.1/32", ...options.config };
+  const pgpool = await Pgpool.create(scope, { ...options, backends: [{ host, port }], config });
+  const login = async (address: string, user: string, password = "wrong") => {
+    const client = await RawClient.connect(pgpool.tcp);
+    client.send(Buffer.from(`PROXY TCP4 ${address} 127.0.0.1 40000 ${pgpool.port}\r\n`));
+    const { error } = await client.login({ user, database: "test", password });
+    if (error === undefined) return await client.during(async () => "admitted");
+    client.destroy();
+    return `${error.C}: ${error.M}`;
+  };
+  return { pgpool, login };
+}
+
+for (const pool_mode of ["session", "transaction"]) {
+  test(`without pool_hba.conf, the server must trust the client's address (${pool_mode})`, async () => {
+    await using scope = new Scope();
+    const own = "host all all 127.0.0.1/32 trust";
+    const server = await Postgres.create(scope, {
+      hba: [
+        own,
+        "host all all 192.0.2.9/32 reject",
+        "host test +staff 192.0.2.0/24 trust",
+        "host other all 198.51.100.0/24 trust",
+        "host all all all scram-sha-256",
+      ],
+    });
+    await server.sql(`CREATE ROLE staff; CREATE ROLE app LOGIN IN ROLE staff;
+      CREATE ROLE guest LOGIN; CREATE ROLE monitor LOGIN`);
+    const { login } = await startWithoutHba(scope, server.host, server, {
+      config: { pool_mode, sr_check_user: "monitor", sr_check_database: "test" },
+      passwd: ["guest:TEXTstored"],
+    });
+    const untrusted = expect.stringMatching(/^28000.*pg_hba.conf does not trust host/);
+    // The following clients find this one's connection in the pool.
+    expect(await login("127.0.0.1", "app")).toBe("admitted");
+    expect(await login("192.0.2.1", "app")).toContain("may not read pg_hba_file_rules");
+    expect(await login("192.0.2.1", "postgres")).toEqual(untrusted);
+
+    await server.sql(`GRANT SELECT ON pg_hba_file_rules TO monitor;
+      GRANT EXECUTE ON FUNCTION pg_hba_file_rules() TO monitor`);
+    await eventually(async () => (await login("192.0.2.1", "app")) === "admitted");
+    for (const address of ["192.0.2.9", "198.51.100.1", "127.0.0.2"])
+      expect(await login(address, "app")).toEqual(untrusted);
+    expect(await login("192.0.2.1", "guest")).toStartWith("28P01");
+    expect(await login("192.0.2.1", "guest", "stored")).toBe("admitted");
+
+    await server.setHba([own]);
+    await eventually(async () => (await login("192.0.2.1", "app")) !== "admitted");
+    expect(await login("127.0.0.1", "app")).toBe("admitted");
+  }, 120_000);
 }
 
 test("pgpool's certificate and stored passwords admit no client", async () => {
@@ -74,12 +136,17 @@ test("pgpool's certificate and stored passwords admit no client", async () => {
   expect(await psql("user=app dbname=postgres")).toContain("client certificate");
   expect(await psql("user=app dbname=pgpool", "SHOW POOLS")).toContain("no password supplied");
 
-  await standby.setHba(["hostssl all app 127.0.0.1/32 cert"]);
-  await standby.sql("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'app'");
-  await servedBy(primary);
   await primary.setHba([`${trust} clientcert=verify-full`]);
   for (const pooler of [psql, inSession])
     await eventually(async () => (await pooler(app)).includes("client certificate"));
+
+  const backend = { backend_sslmode: "require", backend_sslcert: client.cert };
+  const handWritten = await startWithoutHba(scope, primary.host, primary, {
+    config: { ...backend, backend_sslkey: client.key },
+  });
+  expect(await handWritten.login("127.0.0.1", "app")).toContain("client certificate");
+  await primary.setHba(["hostssl all app 127.0.0.1/32 scram-sha-256 clientcert=verify-full"]);
+  expect(await handWritten.login("127.0.0.1", "app", "stored")).toBe("admitted");
 
   await primary.setHba(["host all app 127.0.0.1/32 scram-sha-256"]);
   const passwords = join(scope.dir, "pool_passwd");
@@ -100,7 +167,9 @@ async function checkPeer(scope: Scope, server: Postgres) {
   const { serve, expectRefusal } = commands(scope);
   await server.sql("CREATE ROLE app LOGIN; CREATE ROLE admin LOGIN SUPERUSER");
   const osUser = (await mustRun(["id", "-un"], { owner: scope.owner })).trim();
-  writeFileSync(join(server.dataDir, "pg_ident.conf"), `m ${osUser} app\nm ${osUser} admin\n`);
+  const testUser = (await mustRun(["id", "-un"])).trim();
+  const maps = `m ${osUser} app\nm ${osUser} admin\nm ${testUser} app\n`;
+  writeFileSync(join(server.dataDir, "pg_ident.conf"), maps);
   const urlOf = (user: string) =>
     `postgres://${user}@/test?host=${server.socketDir}&port=${server.port}`;
   chmodSync(server.socketDir, 0o755);
@@ -116,6 +185,19 @@ async function checkPeer(scope: Scope, server: Postgres) {
   }
   await server.setHba(["local all admin peer map=m", "local all all trust"]);
   await expectRefusal(urlOf("admin"), "peer authentication");
+
+  await server.setHba(["local all app peer map=m", "local all all trust"]);
+  const { pgpool, login } = await startWithoutHba(scope, server.socketDir, server, {
+    hba: ["host all all all trust"],
+  });
+  expect(await login("127.0.0.1", "app")).toBe("admitted");
+  pgpool.writeFiles({ enable_pool_hba: false });
+  process.kill(pgpool.pid, "SIGHUP");
+  await eventually(async () => (await login("127.0.0.1", "app")).includes("uses peer auth"));
+  await server.setHba(["local all all peer map=m", "host all app 127.0.0.1/32 trust"]);
+  await eventually(async () => (await login("127.0.0.1", "app")) === "admitted");
+
+  await server.setHba(["local all all trust"]);
   chmodSync(server.socketDir, 0o700);
   await expectRefusal(urlOf("app"), "not accessible");
 }
