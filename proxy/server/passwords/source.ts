@@ -34,10 +34,14 @@ export class PasswordSource {
     if (file !== undefined && current !== undefined) {
       // The file and the server cannot change at the same instant.
       const previous = file.findPrevious(login) ?? current;
-      const passwords = [...new Set([current, previous, accepted ?? current])];
-      yield current;
-      this.#warnOfRejection(`backend_password_file "${file.path}"`, login, current);
-      yield* passwords.slice(1);
+      // Otherwise each connection would begin with a failed login until the server has the password.
+      const first = this.#warnedVersions.get(keyOf(login)) === current ? accepted : current;
+      const passwords = [...new Set([first ?? current, current, previous, accepted ?? current])];
+      for (const password of passwords) {
+        yield password;
+        if (password === current)
+          this.#warnOfRejection(`backend_password_file "${file.path}"`, login, current);
+      }
       // Either may have changed between the attempts.
       const latest = file.find(login) ?? current;
       if (latest !== passwords.at(-1)) yield latest;

@@ -176,6 +176,13 @@ test("a line for backend_sslhostname matches, and the accepted password outlasts
   }
   await pgpool.logged(/rejected user "typo" with the password from backend_password_file/);
   expect(pgpool.log()).not.toMatch(/secret-\d/);
+
+  const failedLogins = () => server.log().split('authentication failed for user "typo"').length;
+  const before = failedLogins();
+  expect([await query(), await query()]).toEqual(["typo", "typo"]);
+  expect(failedLogins()).toBe(before);
+  await server.sql("ALTER ROLE typo PASSWORD 'secret-2'");
+  expect(await query()).toBe("typo");
 });
 
 test("an existing pool uses a password file that a reload enables", async () => {
