@@ -251,6 +251,16 @@ describe("the log", () => {
     ]);
   });
 
+  test("only a superuser can hide statements", async () => {
+    const client = await clientAs("ordinary");
+    await client.rows("SET ROLE pg_monitor");
+    const { errors } = await client.query("PGPOOL SET log_min_messages TO fatal");
+    expect(errors.map(({ C }) => C)).toEqual(["42501"]);
+    await client.rows("RESET ROLE");
+    await client.rows("PGPOOL SET log_min_messages TO fatal");
+    await client.terminate();
+  });
+
   test("honors per-session log levels", async () => {
     const quiet = await clientAs("quiet");
     const usual = await clientAs("usual");
