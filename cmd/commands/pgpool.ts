@@ -42,7 +42,7 @@ import {
 } from "../cli/pid_file.ts";
 import { maskProcessTitle } from "../cli/process_title.ts";
 import { serverName } from "../cli/self.ts";
-import { UrlFile } from "../server/auth/url_file.ts";
+import type { UrlFile } from "../server/auth/url_file.ts";
 import type { Description } from "../server/control_service.ts";
 import { isDaemon, reportStarted, startDaemon } from "../server/process/daemon.ts";
 import type { ObservedCluster } from "../server/process/timeline_store.ts";
@@ -302,6 +302,9 @@ async function serveUrls(
     );
   }
   const { readUrlSetup, testLogins } = await import("./url_setup.ts");
+  const { createProbeDeps } = await import("./check_servers.ts");
+  const { UrlFile } = await import("../server/auth/url_file.ts");
+  const { tryLogin } = await import("../server/auth/url_login.ts");
   const locate = (fromFile: readonly string[]) =>
     locateConfig(
       values,
@@ -315,6 +318,10 @@ async function serveUrls(
       ? undefined
       : new UrlFile(path, {
           inputOf: (fromFile) => locate(fromFile).input,
+          tryLogin: (input, login) => {
+            const config = loadStartupConfig(location.configFile, input);
+            return tryLogin(createProbeDeps(config, { ...files, input }), login);
+          },
           testLogins: (input) =>
             testLogins(
               loadStartupConfig(location.configFile, input),

@@ -386,9 +386,10 @@ class Server {
         await pauses.act(...command);
       },
       onPeers: (command, signal) => peers.commands.execute(command, signal),
-      checkMove: (from, to) => {
+      checkMove: async (from, to) => {
+        await this.#options.urlFile?.verify(silentLog);
         const next = this.#reread(silentLog, cluster.state);
-        return checkMove(this.#moveContext(next, proxy, pauses), from, to);
+        return await checkMove(this.#moveContext(next, proxy, pauses), from, to);
       },
       requireReloadable: () => upgrades.requireReloadable(),
       runNodeCommand: (execute) => upgrades.runNodeCommand(execute),
@@ -763,7 +764,7 @@ class Server {
   #reread(log: Log, state?: ClusterState): LoadedInput {
     log.write("LOG", "reload config files.");
     const isDown = (id: number) => !state?.nodes.some((node) => node.id === id && isLive(node));
-    const input = this.#options.urlFile?.reread(log) ?? this.#loaded.input;
+    const input = this.#options.urlFile?.reread(log, this.#loaded.input) ?? this.#loaded.input;
     const source = configSource(this.#options.configFile, input, this.#loaded.converted);
     const reloaded = reloadConfig(this.#loaded, source, isDown);
     writeMessages(log, reloaded.messages);
@@ -789,6 +790,7 @@ class Server {
     control: ServerControl,
   ): Promise<void> {
     const { predecessor } = this.#options;
+    await this.#options.urlFile?.verify(log);
     const next = this.#reread(log, proxy.cluster.state);
     const move = await planMove(this.#moveContext(next, proxy, pauses));
     if (move === undefined) await proxy.cluster.prepareReload(next.config);
@@ -802,6 +804,7 @@ class Server {
   }
 
   async #previewReload(proxy: ProxyComponents, pauses: Pauses): Promise<ReloadTarget | undefined> {
+    await this.#options.urlFile?.verify(silentLog);
     const { state } = proxy.cluster;
     const next = this.#reread(silentLog, state);
     const move = await planMove(this.#moveContext(next, proxy, pauses));

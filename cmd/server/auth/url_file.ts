@@ -3,21 +3,31 @@ import { readFileSync, statSync } from "node:fs";
 import { setTimeout as delay } from "node:timers/promises";
 import { ConfigError } from "../../../core/base/errors.ts";
 import type { Log } from "../../../core/base/ports.ts";
-import { looksLikeUrl, maskUrlPassword } from "../../../core/config/connection_url.ts";
+import { looksLikeUrl } from "../../../core/config/connection_url.ts";
+import { reasonOf } from "../../../proxy/server/connection.ts";
 import { fileProblem } from "../../cli/file_problem.ts";
 import type { ConfigInput } from "../../cli/load_config.ts";
 import { errorDetails, type ServerControl } from "../process/control.ts";
 import { fileVersion } from "./file_version.ts";
+import { PendingLogin } from "./pending_login.ts";
+import { isRejection, type LoginResult, type UrlLogin } from "./url_login.ts";
+import { ownEntryOf, UrlUsers } from "./url_users.ts";
 
 /** inotify misses the symbolic links that Kubernetes swaps. */
 const POLL_INTERVAL_MS = 1000;
+/** The server checks each client login. This matters for the console, which it does not see. */
+const PREVIOUS_USERS_INTERVAL_MS = 5000;
 
 export type UrlFilePorts = {
   /** @throws ConfigError if the URLs are invalid */
   readonly inputOf: (urls: readonly string[]) => ConfigInput;
-  /** Rejects if pgpool could not start with this input. */
+  /** Uses the servers and passwords of `input`. */
+  readonly tryLogin: (input: ConfigInput, login: UrlLogin) => Promise<LoginResult>;
+  /** Logs in to all servers. Rejects if pgpool could not start with this input. */
   readonly testLogins: (input: ConfigInput) => Promise<unknown>;
 };
+
+type Control = Pick<ServerControl, "reload" | "stopping">;
 
 export class UrlFile {
   /** At startup. */
@@ -26,7 +36,11 @@ export class UrlFile {
   readonly #ports: UrlFilePorts;
   /** A pipe can be read only once. */
   readonly #isRegularFile: boolean;
+  readonly #users = new UrlUsers();
   #accepted: Contents;
+  /** The pool_passwd entry that a server has last accepted. */
+  #verifiedEntry: string;
+  #pending: { readonly version: string; readonly login: PendingLogin } | undefined;
   #lastProblem: string | undefined;
 
   /** @throws ConfigError */
@@ -34,22 +48,38 @@ export class UrlFile {
     this.#path = path;
     this.#ports = ports;
     const version = fileVersion(path);
-    const text = readText(path);
-    this.urls = urlsOf(text, path);
-    this.#accepted = { version, text, input: ports.inputOf(this.urls) };
+    this.urls = readUrlFile(path);
+    this.#accepted = { version, input: ports.inputOf(this.urls) };
+    this.#verifiedEntry = ownEntryOf(this.#accepted.input);
+    this.#users.add(this.#accepted.input);
     this.#isRegularFile = statSync(path).isFile();
   }
 
-  /** For a reload. Undefined if the previous values remain in use. */
-  reread(log: Log): ConfigInput | undefined {
-    if (!this.#isRegularFile) return undefined;
-    this.#lastProblem = undefined;
+  /** Call before `reread`, which applies a new user or password only after a successful login. */
+  async verify(log: Log): Promise<void> {
+    if (!this.#isRegularFile) return;
     try {
-      this.#accepted = this.#read();
-      return this.#accepted.input;
+      const { input } = this.#read();
+      if (!this.#isVerified(input)) await this.#verify(input);
+    } catch (error) {
+      this.#lastProblem = undefined;
+      this.#warnOnce(log, error);
+    }
+  }
+
+  /** For a reload. The values of `current` remain in use unless the file is valid and verified. */
+  reread(log: Log, current: ConfigInput): ConfigInput {
+    if (!this.#isRegularFile) return current;
+    try {
+      const contents = this.#read();
+      if (!this.#isVerified(contents.input)) return this.#users.applyTo(current);
+      this.#accepted = contents;
+      this.#lastProblem = undefined;
+      this.#users.add(contents.input);
+      return this.#users.applyTo(contents.input);
     } catch (error) {
       this.#warnOnce(log, error);
-      return undefined;
+      return this.#users.applyTo(current);
     }
   }
 
@@ -57,43 +87,93 @@ export class UrlFile {
    * Reloads when the file has changed and its login works. The file and the server's password
    * can therefore change in either order.
    */
-  async watch(log: Log, control: Pick<ServerControl, "reload" | "stopping">): Promise<void> {
-    while (this.#isRegularFile && !control.stopping) {
+  async watch(log: Log, control: Control): Promise<void> {
+    if (!this.#isRegularFile) return;
+    await Promise.all([this.#watchFile(log, control), this.#watchPreviousUsers(log, control)]);
+  }
+
+  async #watchFile(log: Log, control: Control): Promise<void> {
+    while (!control.stopping) {
       const version = fileVersion(this.#path);
       await delay(POLL_INTERVAL_MS, undefined, { ref: false });
-      const isDue = () =>
+      const isNew = () =>
         version !== this.#accepted.version &&
         version === fileVersion(this.#path) &&
         !control.stopping;
-      if (!isDue()) continue;
+      if (!isNew()) continue;
+      const pending = this.#pendingLoginOf(version);
       try {
-        await this.#ports.testLogins(this.#read().input);
-        if (!isDue()) continue;
+        const { input } = this.#read();
+        if (!(await pending.isDue())) continue;
+        await this.#verify(input);
+        await this.#ports.testLogins(input);
+        if (!isNew()) continue;
         log.write("LOG", `URL file "${this.#path}" has changed`);
         await control.reload();
       } catch (error) {
+        if (error instanceof Error && isRejection(error.cause)) pending.onRejected();
         this.#warnOnce(log, error);
       }
     }
   }
 
+  #pendingLoginOf(version: string): PendingLogin {
+    if (this.#pending?.version !== version)
+      this.#pending = { version, login: new PendingLogin(() => this.#try(this.#accepted.input)) };
+    return this.#pending.login;
+  }
+
+  async #watchPreviousUsers(log: Log, control: Control): Promise<void> {
+    while (!control.stopping) {
+      await delay(PREVIOUS_USERS_INTERVAL_MS, undefined, { ref: false });
+      const input = this.#users.applyTo(this.#accepted.input);
+      for (const previous of this.#users.previousOf(input)) {
+        const result = await this.#try(input, previous);
+        if (result.kind !== "rejected" || control.stopping || !this.#users.remove(previous))
+          continue;
+        log.write("LOG", `removing previous user "${previous.user}" of URL file "${this.#path}"`, {
+          detail: result.error.detail,
+        });
+        await control.reload();
+      }
+    }
+  }
+
+  #isVerified(input: ConfigInput): boolean {
+    return [this.#verifiedEntry, ownEntryOf(this.#accepted.input)].includes(ownEntryOf(input));
+  }
+
+  /** @throws ConfigError unless a server accepts the login */
+  async #verify(input: ConfigInput): Promise<void> {
+    const result = await this.#try(input);
+    if (result.kind !== "accepted")
+      throw new ConfigError(`the login failed: ${reasonOf(result.error)}`, { cause: result.error });
+    this.#verifiedEntry = ownEntryOf(input);
+  }
+
+  /** Never rejects. */
+  async #try(
+    input: ConfigInput,
+    login: UrlLogin | undefined = input.urlSetup,
+  ): Promise<LoginResult> {
+    try {
+      if (login === undefined) throw new Error("the configuration has no URL");
+      return await this.#ports.tryLogin(input, login);
+    } catch (error) {
+      return { kind: "unavailable", error };
+    }
+  }
+
   #read(): Contents {
     const version = fileVersion(this.#path);
-    const text = readText(this.#path);
-    const urls = urlsOf(text, this.#path);
-    if (isTruncated(text, this.#accepted.text)) {
-      throw new ConfigError("the file appears to be truncated", {
-        hint: "If it is complete, end it with a newline.",
-      });
-    }
-    const input = this.#ports.inputOf(urls);
+    const input = this.#ports.inputOf(readUrlFile(this.#path));
     // Otherwise local clients would be admitted without one.
     if (this.#accepted.input.urlSetup?.poolPasswd && !input.urlSetup?.poolPasswd) {
       throw new ConfigError("the password is missing", {
         hint: "To run without a password, restart pgpool.",
       });
     }
-    return { version, text, input };
+    return { version, input };
   }
 
   #warnOnce(log: Log, error: unknown): void {
@@ -105,15 +185,7 @@ export class UrlFile {
   }
 }
 
-type Contents = { readonly version: string; readonly text: string; readonly input: ConfigInput };
-
-/** A URL remains valid without its end, which may require TLS. */
-function isTruncated(text: string, previous: string): boolean {
-  const [now = "", before = ""] = [text, previous].map((each) =>
-    each.trim().split("\n").map(maskUrlPassword).join("\n").replace(/\*+/g, "*"),
-  );
-  return !text.endsWith("\n") && now !== before && before.startsWith(now);
-}
+type Contents = { readonly version: string; readonly input: ConfigInput };
 
 /** @throws ConfigError, which never contains a password */
 export const readUrlFile = (path: string): readonly string[] => urlsOf(readText(path), path);

@@ -16,7 +16,7 @@ const test = await testNeeding("dist/pgpool", "postgres");
 
 async function createServer(scope: Scope, password: string): Promise<Postgres> {
   const server = await Postgres.create(scope, {
-    hba: ["host test app 127.0.0.1/32 scram-sha-256"],
+    hba: ["host test app,clone 127.0.0.1/32 scram-sha-256"],
   });
   await server.createRole("app", password);
   return server;
@@ -82,3 +82,66 @@ for (const workers of [1, 2]) {
     expect(server.log()).not.toContain("s3cret");
   }, 60_000);
 }
+
+test("two users alternate, and a password that the server lacks is rarely tried", async () => {
+  await using scope = new Scope();
+  const primary = await createServer(scope, "one");
+  await primary.setHba([
+    "host test app,clone 127.0.0.1/32 scram-sha-256",
+    "host replication all 127.0.0.1/32 trust",
+  ]);
+  await primary.createRole("clone", "unused");
+  const servers = [primary, await primary.createStandby()];
+  const secret = mountSecret(scope);
+  const write = (login: string) =>
+    secret.write(
+      servers.map(({ port }) => `postgres://${login}@127.0.0.1:${port}/test`).join("\n"),
+    );
+  write("app:one");
+  const { port, server } = await serveUrls(scope, {
+    program: ourBinary()?.path ?? "",
+    urls: [`--url-file=${secret.path}`],
+    settings: ["workers=2", "health_check_period=1", "sr_check_period=1", "admin_users=app"],
+  });
+  const works = (user: string, password: string, database = "test") =>
+    RawClient.session(
+      { host: "127.0.0.1", port },
+      { user, database, password },
+      async () => true,
+    ).catch(() => false);
+  const failedLogins = () =>
+    servers.flatMap((each) => each.log().match(/password authentication failed/g) ?? []).length;
+  const count = (text: string) => server.log().split(text).length - 1;
+  const checkCount = async () =>
+    Number(
+      (await primary.sql("SELECT sessions FROM pg_stat_database WHERE datname = 'test'"))[0]?.[
+        "sessions"
+      ],
+    );
+
+  const patient = { deadlineMs: 30_000 };
+
+  write("clone:two");
+  await eventually(() => count("previous values remain in use") === 1);
+  process.kill(server.pid, "SIGHUP");
+  await eventually(() => count("reload config files") === 1);
+  const before = await checkCount();
+  await eventually(async () => (await checkCount()) >= before + 12, Boolean, patient);
+  expect(await works("app", "one")).toBe(true);
+  expect(failedLogins()).toBeLessThanOrEqual(4);
+
+  await primary.sql("ALTER ROLE clone PASSWORD 'two'");
+  await eventually(() => count("has changed") === 1, Boolean, patient);
+  await eventually(() => works("clone", "two"));
+  expect(await Promise.all([1, 2, 3, 4].map(() => works("app", "one")))).not.toContain(false);
+  expect(await works("app", "one", "pgpool")).toBe(true);
+
+  await primary.sql("ALTER ROLE app PASSWORD 'three'");
+  await eventually(async () => !(await works("app", "one")));
+  await eventually(async () => !(await works("app", "one", "pgpool")), Boolean, patient);
+  write("app:three");
+  await eventually(() => count("has changed") === 2);
+  await eventually(() => works("app", "three"));
+  expect(await works("clone", "two")).toBe(true);
+  expect(failedLogins()).toBeLessThanOrEqual(10);
+}, 120_000);
