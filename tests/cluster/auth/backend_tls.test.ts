@@ -159,7 +159,8 @@ test.each(["kernel", "bun", "node"])(
       ...presenting(trusted),
       pool_mode: "transaction",
     };
-    const pgpool = await start(mine, config, { env: { SSL_CERT_FILE: ca.cert } });
+    const hba = ["host all by_cert 127.0.0.1/32 trust"];
+    const pgpool = await start(mine, config, { hba, env: { SSL_CERT_FILE: ca.cert } });
     const client = await RawClient.connect(pgpool.tcp);
     const { key, error } = await client.login({ user: "by_cert", database: "test" });
     if (key === undefined) throw new Error(error?.M);
