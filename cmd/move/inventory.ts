@@ -138,6 +138,7 @@ export async function readCluster(session: Session): Promise<ClusterFacts> {
     walLevel,
     synchronousStandbyNames,
     roles: await session.column("SELECT rolname FROM pg_roles WHERE rolname !~ '^pg_'"),
+    operator: await session.value("SELECT session_user"),
     availableExtensions: await session.column("SELECT name FROM pg_available_extensions"),
     publisherCapacity: [
       await capacity(

@@ -101,7 +101,12 @@ export class SchemaCopier implements Disposable {
     const prefixes = existing
       .map((role) => Buffer.from(quoteName(role)).toString(RAW))
       .flatMap((role) => [`CREATE ROLE ${role};`, `ALTER ROLE ${role} WITH `]);
-    removeLines(file, prefixes);
+    // From PostgreSQL 16 on, only the target's own bootstrap superuser is a valid grantor for all roles.
+    editLines(file, (line) =>
+      prefixes.some((prefix) => line.startsWith(prefix))
+        ? ""
+        : line.replace(/^(GRANT ".*) GRANTED BY ".*";$/, "$1;"),
+    );
     await this.#load(file, ["--single-transaction"]);
   }
 
@@ -128,7 +133,7 @@ export class SchemaCopier implements Disposable {
     writeFileSync(list, `${entries.filter(isOfDatabase).join("\n")}\n`);
     await this.#run("pg_restore", ["--create", "-L", list, "-f", script, dump]);
     const exists = (await this.#job.databasesOf(target)).includes(name);
-    if (exists) removeLines(script, ["CREATE DATABASE "]);
+    if (exists) editLines(script, (line) => (line.startsWith("CREATE DATABASE ") ? "" : line));
     await this.#load(script, []);
     await this.#run("pg_restore", ["--single-transaction", "-w", dump], serverOption(target, name));
   }
@@ -150,8 +155,6 @@ const serverOption = ({ conninfo }: Endpoint, database?: string) => ({
   },
 });
 
-function removeLines(file: string, prefixes: readonly string[]): void {
-  const lines = readFileSync(file, RAW).split("\n");
-  const kept = lines.filter((line) => !prefixes.some((prefix) => line.startsWith(prefix)));
-  writeFileSync(file, kept.join("\n"), RAW);
+function editLines(file: string, edit: (line: string) => string): void {
+  writeFileSync(file, readFileSync(file, RAW).split("\n").map(edit).join("\n"), RAW);
 }

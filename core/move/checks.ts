@@ -62,11 +62,11 @@ export function copyProblems(facts: MoveFacts): readonly string[] {
 
 /** What prevents `pgpool move switch`. */
 export function switchProblems(facts: MoveFacts): readonly string[] {
+  // The new cluster's own superuser must not block the way back.
+  const roles = missingRoles(facts).filter((role) => role !== facts.source.operator);
   return [
     ...copyProblems(facts),
-    ...missingRoles(facts).map(
-      (role) => `Role "${role}" does not exist on the target. ${RUN_COPY}`,
-    ),
+    ...roles.map((role) => `Role "${role}" does not exist on the target. ${RUN_COPY}`),
     ...facts.databases.flatMap((pair) => inDatabase(pair, replicationProblems(pair))),
   ];
 }

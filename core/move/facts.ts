@@ -59,6 +59,8 @@ export type ClusterFacts = {
   readonly walLevel: string;
   readonly synchronousStandbyNames: string;
   readonly roles: readonly string[];
+  /** The user of the URL. */
+  readonly operator: string;
   readonly availableExtensions: readonly string[];
   /** A publisher needs one of each per database. */
   readonly publisherCapacity: readonly Capacity[];

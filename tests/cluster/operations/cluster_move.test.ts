@@ -220,7 +220,8 @@ upgradeTest(
     ]);
     await from.sql(`CREATE TABLE orders (id serial PRIMARY KEY, note text);
     CREATE SEQUENCE "Not used"; ALTER SEQUENCE "Not used" RESTART 50;
-    CREATE ROLE clerk; CREATE TABLE notes (id int PRIMARY KEY); INSERT INTO notes VALUES (1);
+    CREATE ROLE clerk; CREATE ROLE chief SUPERUSER; CREATE ROLE staff;
+    GRANT staff TO clerk GRANTED BY chief; CREATE TABLE notes (id int PRIMARY KEY); INSERT INTO notes VALUES (1);
     ALTER TABLE notes OWNER TO clerk, ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY`);
     await from.sql(
       "CREATE TABLE people (id serial PRIMARY KEY); INSERT INTO people DEFAULT VALUES",

@@ -31,7 +31,13 @@ test.each<[Phase, Parameters<typeof phaseOf>[0]]>([
 test("both clusters must be able to publish and to subscribe", () => {
   const cluster = (serverId: string, changes: Partial<ClusterFacts>): ClusterFacts => ({
     ...{ serverId, major: 18, inRecovery: false, walLevel: "logical", synchronousStandbyNames: "" },
-    ...{ roles: [], availableExtensions: [], publisherCapacity: [], subscriberCapacity: [] },
+    ...{
+      roles: [],
+      operator: "postgres",
+      availableExtensions: [],
+      publisherCapacity: [],
+      subscriberCapacity: [],
+    },
     ...changes,
   });
   const source = {
