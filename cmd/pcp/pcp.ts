@@ -471,7 +471,7 @@ function requireEffect({ texts }: PcpReply): void {
   const message = findMissingEffect(texts);
   if (message === undefined) return;
   const detail =
-    'It may still be queued behind a failover or recovery. See "pgpool pcp status" and the pgpool log.';
+    'See "pgpool pcp status" and the pgpool log. A request that is queued behind a failover or recovery still runs later.';
   throw new PcpFailure(message, { severity: "ERROR", sqlstate: "XX000", message, detail });
 }
 

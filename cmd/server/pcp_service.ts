@@ -16,7 +16,7 @@ import {
 } from "../../core/failover/transitions/control.ts";
 import { SALT_SIZE } from "../../core/pcp/auth.ts";
 import { PcpError } from "../../core/pcp/frame.ts";
-import { missingEffect, type NodeAction } from "../../core/pcp/node_commands.ts";
+import { missingEffect, type NodeAction, stoppedServer } from "../../core/pcp/node_commands.ts";
 import { ConsoleError, describeDatabase } from "../../core/reports/console/command.ts";
 import type { ConsoleInfo } from "../../core/reports/console/show.ts";
 import { ActivityHistory } from "../../core/reports/view/activity.ts";
@@ -205,7 +205,13 @@ export function createPcpServices(deps: PcpServiceDeps): PcpServices {
       const ongoing = control.stopping ? undefined : cluster.state.ongoing;
       return ongoing && `${ongoing} is in progress`;
     },
-    attachNode: (node) => nodeCommand("attach", node, () => cluster.attachNode(node)),
+    attachNode: async (node) => {
+      const [warnings, isStopped] = await Promise.all([
+        nodeCommand("attach", node, () => cluster.attachNode(node)),
+        refusesConnections(probeDeps, node),
+      ]);
+      return isStopped ? [stoppedServer(node), ...warnings] : warnings;
+    },
     detachNode: (node, options) =>
       nodeCommand("detach", node, () => cluster.detachNode(node, options), options),
     promoteNode: (node, options) =>
@@ -291,6 +297,14 @@ export async function awaitCommand(
   if (result?.kind === "refused") throw new PcpError(result.why, { detail: result.detail });
   return result?.warnings ?? [];
 }
+
+/** A refusal takes one round trip. A timeout proves nothing, because the server may only be busy. */
+const REFUSAL_TIMEOUT_MS = 1_000;
+const refusesConnections = (probeDeps: ProbeDeps, node: NodeId): Promise<boolean> =>
+  probeNode(probeDeps, node, AbortSignal.timeout(REFUSAL_TIMEOUT_MS)).then(
+    () => false,
+    (error: unknown) => classifyFailure(error) === "refused",
+  );
 
 /** On timeout the server is shown as down. */
 const PROBE_TIMEOUT_MS = 3_000;

@@ -26,6 +26,10 @@ export function missingEffect(
   }
 }
 
-/** Finds the result of `missingEffect` among the strings of an acknowledgment. */
+/** The node is attached, but only until its next use or health check. */
+export const stoppedServer = (id: NodeId): string =>
+  `${PREFIX}the server of node ${id} refuses connections`;
+
+/** Finds the result of `missingEffect` or `stoppedServer` among the strings of an acknowledgment. */
 export const findMissingEffect = (texts: readonly string[]): string | undefined =>
   texts.find((text) => text.startsWith(PREFIX));

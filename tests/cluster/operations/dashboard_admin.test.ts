@@ -187,7 +187,7 @@ test("attaching a stopped server is refused, unless it is forced or sent by PCP"
   });
   expect(forced.status).toBe(200);
   await pgpool.pcp(["detach_node", "1"]);
-  expect(await pgpool.pcp(["attach_node", "1"])).toMatchObject({ code: 0, stderr: "" });
+  expect((await pgpool.pcp(["attach_node", "1"])).stderr).toContain("the command was accepted");
 });
 
 test("an action is refused if the node's address changes while its dialog is open", async () => {

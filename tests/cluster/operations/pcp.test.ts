@@ -19,6 +19,7 @@ import {
   errorFields,
   eventually,
   frame,
+  freePort,
   ourBinary,
   Pgpool,
   type PgpoolOptions,
@@ -420,6 +421,25 @@ describe("admin commands", () => {
       code: classicCode,
       stderr,
     });
+  });
+
+  test("attaching a stopped server fails, except with pcp_attach_node", async () => {
+    await using own = new Scope();
+    const stopped = await startPgpool(
+      own,
+      { backend_port0: await freePort() },
+      { startLater: true },
+    );
+    await stopped.start();
+    const detach = () => pcp(stopped, ["detach_node", "0"]);
+    await detach();
+    expect(await pcp(stopped, ["attach_node", "0"])).toMatchObject({
+      code: 1,
+      stderr: expect.stringContaining("the server of node 0 refuses connections"),
+    });
+    await detach();
+    const classic = await pcp(stopped, ["attach_node", "0"], { classic: true });
+    expect(classic).toMatchObject({ code: 0, stderr: "" });
   });
 
   test("only pcp_attach_node reports success for a request that is still queued", async () => {
