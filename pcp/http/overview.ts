@@ -2,6 +2,7 @@
 
 import { truncateBytes } from "../../core/base/truncate.ts";
 import { clusterFindings, verdictOf } from "../../core/failover/diagnosis/verdict.ts";
+import { promoterOf } from "../../core/failover/promotion/promotion_limits.ts";
 import { standaloneServersOf } from "../../core/failover/servers/standalone.ts";
 import { redactPasswords } from "../../core/log/redact.ts";
 import { decodeWatchdogInfo } from "../../core/pcp/watchdog_info.ts";
@@ -27,6 +28,7 @@ export async function overviewOf(services: PcpServices, now: number): Promise<Ov
   const recovery = services.recovery();
   return {
     ...summary,
+    promoter: promoterOf(config),
     recovery: recovery
       ? { node_id: recovery.node, step: recovery.step, share: recovery.share ?? null }
       : null,

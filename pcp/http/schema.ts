@@ -271,6 +271,9 @@ export const overviewSchema = summarySchema.extend({
     .array(z.object({ kind: z.string(), node_id: count.nullable(), verdict, message: z.string() }))
     .readonly()
     .describe("from the periodic checks and the configuration, most severe first"),
+  promoter: z
+    .enum(["builtin", "script", "none"])
+    .describe("what promotes a standby on request; script is failover_command"),
   recovery: z
     .object({
       node_id: count,

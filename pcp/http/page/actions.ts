@@ -65,7 +65,19 @@ async function read(response: Response): Promise<unknown> {
   const { error } = document as {
     readonly error: { readonly message: string; readonly detail: string | null };
   };
-  throw new Error(error.detail === null ? error.message : `${error.message}: ${error.detail}`);
+  throw new Refusal(error.message, error.detail);
+}
+
+class Refusal extends Error {
+  readonly reason: string;
+  readonly canBeForced: boolean;
+
+  constructor(reason: string, detail: string | null) {
+    super(detail === null ? reason : `${reason}: ${detail}`);
+    this.reason = reason;
+    // pgpool names the option only where it would help.
+    this.canBeForced = detail?.includes("--force") === true;
+  }
 }
 
 export type Confirmation<N extends ActionName = ActionName> = {
@@ -81,6 +93,10 @@ export type Confirmation<N extends ActionName = ActionName> = {
   readonly input: ActionInput<N>;
   /** Sent when the dialog opens. The action can be confirmed only if this succeeds. */
   readonly dryRunInput?: ActionInput<N>;
+  /** The label of a checkbox that must be selected before the action can be confirmed. */
+  readonly acknowledgment?: string;
+  /** A second dialog, offered after a refusal that force would override. */
+  readonly forced?: Confirmation;
 };
 
 const dialog = byId("dialog") as HTMLDialogElement;
@@ -102,15 +118,18 @@ export function confirmAction<N extends ActionName>(
   const cancelButton = h("button", { type: "button", click: () => dialog.close() }, "Cancel");
   const confirmButton = h("button", { type: "button", class: "main" }, confirmation.verb);
   confirmButton.addEventListener("click", () => void execute());
+  const forceButton = h("button", { type: "button", class: "danger" }, "Force…");
+  const buttons = h("div", { class: "bar" }, cancelButton, confirmButton);
   showDialog(
     confirmation.title,
     h("p", {}, confirmation.text),
     ...(confirmation.fields ?? []),
     warningList,
+    acknowledgmentField(confirmation, confirmButton),
     status,
     bar,
     closeNote,
-    h("div", { class: "bar" }, cancelButton, confirmButton),
+    buttons,
   );
   cancelButton.focus();
   if (confirmation.warning !== undefined) showWarnings([confirmation.warning]);
@@ -122,6 +141,10 @@ export function confirmAction<N extends ActionName>(
 
   function showError(error: unknown): void {
     status.replaceChildren(h("span", { class: "alert" }, messageOf(error)));
+    const { forced } = confirmation;
+    if (forced === undefined || !(error instanceof Refusal) || !error.canBeForced) return;
+    forceButton.onclick = () => confirmAction({ ...forced, warning: error.reason }, onDone);
+    buttons.prepend(forceButton);
   }
 
   async function dryRun(): Promise<void> {
@@ -140,6 +163,9 @@ export function confirmAction<N extends ActionName>(
 
   async function execute(): Promise<void> {
     confirmButton.disabled = true;
+    forceButton.remove();
+    for (const input of dialog.querySelectorAll<HTMLInputElement>(".acknowledgment input"))
+      input.disabled = true;
     const startedAt = Date.now();
     let isDone = false;
     const updateProgress = async () => {
@@ -176,6 +202,19 @@ export function confirmAction<N extends ActionName>(
       onDone();
     }
   }
+}
+
+function acknowledgmentField(
+  { acknowledgment }: Confirmation,
+  confirmButton: HTMLButtonElement,
+): HTMLElement | undefined {
+  if (acknowledgment === undefined) return undefined;
+  const change = () => {
+    confirmButton.disabled = !checkbox.checked;
+  };
+  const checkbox = h("input", { type: "checkbox", change });
+  change();
+  return h("p", { class: "acknowledgment" }, h("label", {}, checkbox, ` ${acknowledgment}`));
 }
 
 /** The progress of a recovery; null for other actions, or when it is unknown. */

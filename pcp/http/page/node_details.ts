@@ -25,43 +25,54 @@ export function showNode(node: NodeSummary, overview: Overview, refresh: () => v
     ["Connections", `${node.connections}, ${node.connections_in_use} in use`],
     ["Statements", `${formatCount(node.statements)}, ${formatCount(node.errors)} errors`],
   ];
-  const fields = [
-    detailList([
-      ["Address", `${hostname}:${port}`],
-      ["Role", role],
-    ]),
-  ];
   const buttons = (recovery ? [] : nodeActions(node, overview)).map((confirmation) =>
     h(
       "button",
-      { type: "button", click: () => confirmAction({ ...confirmation, fields }, refresh) },
+      { type: "button", click: () => confirmAction(confirmation, refresh) },
       `${confirmation.verb}…`,
     ),
   );
   showDetails(`Node ${node_id}`, details, buttons);
 }
 
-function nodeActions(
-  { node_id, hostname, port, role, status, available }: NodeSummary,
-  { nodes, findings }: Overview,
-): readonly Confirmation[] {
+/** What every dialog shows about its node, and sends with its request. */
+function targetOf(node: NodeSummary, { nodes }: Overview) {
+  const { node_id, hostname, port, role } = node;
   const primary = nodes.find((each) => each.role === "primary")?.node_id ?? null;
-  // The cluster may change while the dialog is open.
-  const input = { node_id, expected: { hostname, port, role, primary } };
-  const isLive = status === "up" || status === "waiting";
-  const recover: Confirmation = {
-    title: `Recover node ${node_id}?`,
-    text: "Its data is replaced with a copy of the primary. This can take a long time, and cannot be canceled.",
-    verb: "Recover",
-    action: "recovery_node",
-    input,
+  const details = [
+    ["Address", `${hostname}:${port}`],
+    ["Role", roleText(node)],
+  ] as const;
+  return {
+    fields: [detailList(details)],
+    // The cluster may change while the dialog is open.
+    input: { node_id, expected: { hostname, port, role, primary } },
   };
-  if (!isLive) {
-    const text = "Statements will be routed to this node again.";
-    const title = `Attach node ${node_id}?`;
-    return [{ title, text, verb: "Attach", action: "attach_node", input }, recover];
+}
+
+function nodeActions(node: NodeSummary, overview: Overview): readonly Confirmation[] {
+  const { node_id, role, status } = node;
+  const target = targetOf(node, overview);
+  if (status !== "up" && status !== "waiting") {
+    return [
+      {
+        ...target,
+        title: `Attach node ${node_id}?`,
+        text: "Statements will be routed to this node again.",
+        verb: "Attach",
+        action: "attach_node",
+      },
+      {
+        ...target,
+        title: `Recover node ${node_id}?`,
+        text: "Its data is replaced with a copy of the primary. This can take a long time, and cannot be canceled.",
+        verb: "Recover",
+        action: "recovery_node",
+      },
+    ];
   }
   const detach: Confirmation = {
+    ...target,
     title: `Detach node ${node_id}?`,
     text: "It receives no statements until it is attached again.",
     ...(role === "primary" && {
@@ -71,26 +82,45 @@ function nodeActions(
     }),
     verb: "Detach",
     action: "detach_node",
-    input,
   };
-  if ((role !== "standby" && role !== "unknown") || !available) return [detach];
-  const waiting = findings.find(({ kind }) => kind === "not_promoted");
+  const promote = promotionOf(node, overview);
+  return promote === undefined ? [detach] : [detach, promote];
+}
+
+function promotionOf(node: NodeSummary, overview: Overview): Confirmation | undefined {
+  const { node_id, role, available } = node;
+  if ((role !== "standby" && role !== "unknown") || !available) return undefined;
+  const { fields, input } = targetOf(node, overview);
   const promote = {
     title: `Promote node ${node_id}?`,
+    fields,
     verb: "Promote",
     action: "promote_node",
   } as const;
-  const switchover: Confirmation = {
-    ...promote,
-    text: "Switches over from the current primary to this node. Writes wait, and open transactions may fail.",
-    input: { ...input, switchover: true },
-    dryRunInput: { ...input, switchover: true, dry_run: true },
-  };
-  const force: Confirmation = {
+  const acknowledgment = "I accept the loss of committed transactions.";
+  if (input.expected.primary !== null) {
+    return {
+      ...promote,
+      text: "Switches over from the current primary to this node. Writes wait, and open transactions may fail.",
+      input: { ...input, switchover: true },
+      dryRunInput: { ...input, switchover: true, dry_run: true },
+      forced: {
+        ...promote,
+        title: `Force the promotion of node ${node_id}?`,
+        text: "It replaces the primary without catching up. Commits that it has not received are lost, also on the servers that follow it.",
+        acknowledgment,
+        verb: "Force promotion",
+        input: { ...input, switchover: true, force: true },
+      },
+    };
+  }
+  if (overview.promoter === "none") return undefined;
+  const waiting = overview.findings.find(({ kind }) => kind === "not_promoted");
+  return {
     ...promote,
     text: `There is no primary${waiting ? `, and ${waiting.message}` : ""}. Make sure that the old one is stopped, and not just unreachable.`,
     warning: "This forces the promotion. Commits that this standby has not received are lost.",
+    acknowledgment,
     input: { ...input, force: true },
   };
-  return [detach, primary !== null ? switchover : force];
 }

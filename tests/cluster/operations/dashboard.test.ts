@@ -282,6 +282,7 @@ describe("the dashboard", () => {
       expect(await browser.text("dialog")).toContain("LOCK TABLE stock");
       await browser.click("dialog .main");
       await pending;
+      await browser.untilText("dialog", "Done.");
       await browser.click("dialog button", "Close");
       await browser.until(`document.querySelector("#locks-section").hidden`);
       blocker.destroy();
@@ -317,6 +318,7 @@ describe("the dashboard", () => {
     await browser.untilText("#summary", "disabled: test");
     await browser.click("#tools button", "Enable test…");
     await browser.click("dialog .main");
+    await browser.untilText("dialog", "Done.");
     await browser.until(`!${contains("#summary", "disabled")}`);
     await browser.click("dialog button", "Close");
     await (await login("test")).terminate();
@@ -386,10 +388,29 @@ describe("the dashboard", () => {
 
   browserTest("marks failovers and does not call a stopped primary a standby", async () => {
     const browser = await openDashboard();
+    // For the next test.
+    await browser.click("[data-key=node-0]");
+    await browser.click("dialog button", "Detach…");
     await cluster.primary.stop("immediate");
     await browser.until(`${node(0)}?.textContent.includes("down")`);
     await browser.until(`document.querySelector("#plots .failover") !== null`);
     expect(await browser.text("[data-key=node-0]")).not.toContain("standby");
+  });
+
+  browserTest("refuses an action whose node has changed its role meanwhile", async () => {
+    const browser = await openDashboard();
+    await browser.click("dialog .main");
+    await browser.untilText("dialog .alert", "the role of node 0 has changed from primary");
+    await browser.press("Escape");
+  });
+
+  browserTest("does not offer Promote without a primary if nothing can promote", async () => {
+    const browser = await openDashboard();
+    await cluster.pgpool.pcp(["attach_node", "1"]);
+    await browser.until(`!${node(1)}.textContent.includes("down")`);
+    await browser.click("[data-key=node-1]");
+    expect(await browser.text("dialog .bar")).toBe("Detach…Close");
+    await browser.press("Escape");
   });
 
   browserTest("dims the figures and says why it cannot refresh them", async () => {

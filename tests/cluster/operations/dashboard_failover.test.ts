@@ -184,6 +184,7 @@ browserTest("Recover shows its progress, offers no Cancel, and attaches the node
   expect(text).toContain("Closing this dialog does not stop");
   expect(text).not.toContain("Cancel");
   await browser.click("dialog button", "Close");
+  await browser.until(`!document.querySelector("dialog").open`);
   await browser.untilText("#summary", "recovering node 2: waiting for the server to start");
   await third.start();
   await browser.untilText("#summary .good", "3 servers up");
@@ -222,6 +223,7 @@ browserTest("detaching the primary warns of a failover, and Promote ends the out
   await openAction(browser, 2, "Promote");
   expect(await browser.text("dialog .warnings")).toContain("are lost");
   expect(await browser.text("dialog")).toContain("no standby is promoted: ");
+  await browser.click("dialog .acknowledgment input");
   await confirm(browser);
   await browser.untilText("#summary", "primary: node 2");
   expect(await third.isInRecovery()).toBe(false);
@@ -239,6 +241,8 @@ browserTest(
     await expectVerdict(browser, "bad", "split brain");
     await browser.untilText(`${node(0)}.bad`, "second primary");
 
+    // Built-in promotion would keep watching the node in order to reattach it.
+    pgpool.reload({ failover_method: "command" });
     await pgpool.kill();
     await pgpool.start();
     await pgpool.untilServing();

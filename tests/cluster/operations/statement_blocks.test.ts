@@ -206,6 +206,7 @@ browserTest(
     };
     const confirm = async (verb: string) => {
       await click("#dialog", verb);
+      await browser.untilText("#dialog", "Done.");
       await click("#dialog", "Close");
     };
     await click("#statements", "SELECT $1 AS probe");
