@@ -18,7 +18,7 @@ export const codeState = {
   nothing: 0,
   /** An advisory lock, a channel or anything else that a new connection would lack. */
   objects: 1 << 0,
-  /** A setting or temporary table made by a trigger, view, default or policy. Routing tracks only calls. */
+  /** A setting made by a trigger, view, default or policy. Routing tracks only calls. */
   affectsReads: 1 << 1,
   /** State that survives DISCARD ALL. */
   permanent: 1 << 2,
@@ -66,10 +66,7 @@ function statesByNode(
     graph.functions.filter(test).map(nodeOf);
 
   const setters = graph.units.filter(({ properties }) => properties.sessionSettings.length > 0);
-  const relations = callersOf([
-    ...setters.map(({ node }) => node),
-    ...functions(keepsTemporaryTable),
-  ]).filter(isRelation);
+  const relations = callersOf(setters.map(({ node }) => node)).filter(isRelation);
   for (const node of callersOf(relations)) add(node, codeState.affectsReads | codeState.objects);
   for (const node of callersOf(functions(keepsObject))) add(node, codeState.objects);
   for (const [node, sources] of untracked)

@@ -69,7 +69,7 @@ export class RoutingSession extends ClientTransaction implements PrimaryOnlyStat
   mayHaveCreatedTemp = false;
   /** Set once a dedicated pooled connection may have had state that standbys lack. */
   deferredInspection: { requestStandbyRead(): boolean } | undefined;
-  /** Slot pool: whether a trigger or view may have made a setting or temporary table. */
+  /** Slot pool: whether a trigger or view may have made a setting. */
   inferredState: { readonly affectsReads: boolean } | undefined;
   /** The session has set a role, possibly on the primary only. */
   hasSetRole = false;

@@ -88,7 +88,7 @@ describe("a read sees what a trigger or view has made", () => {
     [[READ, "TRUNCATE tuning"]],
     [[READ, "SELECT fires()"]],
     [[READ, "TABLE tuner"]],
-    [["CREATE TEMP TABLE other ()", READ, "INSERT INTO hiding VALUES (1)"]],
+    [[READ, "INSERT INTO hiding VALUES (1)"]],
   ])("after %j", async (statements) => {
     const expected = await direct(...statements, READ);
     expect(expected).not.toEqual(await direct(READ));
