@@ -76,6 +76,8 @@ export class ClientTransaction {
   #hasSavepoint = false;
   /** The node that ran the first snapshot-taking statement. */
   snapshotNode: NodeId | undefined;
+  /** Whether it may hold a lock on the primary for which a migration could wait. */
+  mayBlockMigration = false;
   /** Native replication: whether a read has run on only one node. */
   hasSingleNodeRead = false;
   /** Native replication: whether every node that needs this transaction's snapshot has taken it. */
@@ -196,6 +198,7 @@ export class ClientTransaction {
     this.written = "nothing";
     this.hasLocked = this.hasLocalSettings = this.#hasSavepoint = false;
     this.snapshotNode = undefined;
+    this.mayBlockMigration = false;
     this.hasSingleNodeRead = this.isSnapshotShared = false;
   }
 
@@ -230,6 +233,13 @@ export class ClientTransaction {
   /** Records the node that takes the snapshot, unless one already has. */
   recordSnapshot(node: NodeId): void {
     if (this.status !== "I") this.snapshotNode ??= node;
+  }
+
+  /** Call for a statement that runs on the primary. */
+  recordPrimaryLocks({ readTables, userFunctions }: StatementAnalysis): void {
+    if (this.status === "I" || this.mayBlockMigration) return;
+    this.mayBlockMigration =
+      userFunctions.length > 0 || readTables.some(({ name }) => !name.startsWith("pg_"));
   }
 }
 

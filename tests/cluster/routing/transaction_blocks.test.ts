@@ -43,6 +43,33 @@ describe.each(["session", "transaction"])("%s pooling", (pool_mode) => {
   ] as const;
 
   test(
+    "a block that has locked a table on the primary cannot deadlock unnoticed with a migration",
+    withFixture({ ...config, load_balance_transactions: "all" }, async (fixture) => {
+      const { primary, standby, connect } = fixture;
+      const client = await connectTo(standby.port, connect);
+      await client.rows(`CREATE TABLE locked_${pool_mode} AS SELECT 1`);
+      await standby.catchUpWith(primary);
+      // Repeated requests take the fast path.
+      for (const protocol of ["query", "query", "query", "extended", "extended"] as const) {
+        await client[protocol]("BEGIN");
+        expect((await client[protocol](`SELECT now() FROM locked_${pool_mode}`)).errors).toEqual(
+          [],
+        );
+        expect((await client[protocol](read)).rows).toEqual([[`${primary.port}`]]);
+        await client[protocol]("COMMIT");
+        // Reads use the primary until pgpool has seen the new table.
+        await eventually(async () => {
+          await client[protocol]("BEGIN");
+          await client[protocol]("SELECT now()");
+          const { rows } = await client[protocol](read);
+          await client[protocol]("COMMIT");
+          return rows[0]?.[0] === `${standby.port}`;
+        });
+      }
+    }),
+  );
+
+  test(
     "load_balance_transactions = read_only balances only read-only blocks",
     withFixture(readOnly, async (fixture) => {
       const { primary, standby, connect, user } = fixture;

@@ -135,7 +135,8 @@ describe.each(["session", "transaction"] as const)("pool_mode = %s", (mode) => {
         await client.rows("BEGIN");
         await expectOn(1, otherReads);
         await expectOn(0, usingTime);
-        await expectOn(1, otherReads);
+        // The block now holds table locks on the primary.
+        await expectOn(0, otherReads);
         await client.rows("COMMIT");
       }
     }));

@@ -143,6 +143,11 @@ export class Placement implements BlockView {
     return ports.leases?.defersChoice?.(primaryLink) === true;
   }
 
+  get balancesAfterWrite(): boolean {
+    const { onWrite, dmlAdaptive } = this.#session.router.rules;
+    return onWrite === "off" || dmlAdaptive;
+  }
+
   wouldWait({ id }: NodeLink): boolean {
     return this.#session.ports.leases?.wouldWait?.(id) === true;
   }

@@ -277,6 +277,7 @@ export class ResponseEffects implements EffectEvents {
     const { kind } = analysis.statement;
     // A pipelined statement is sent before its BEGIN, or the previous transaction's end, completes.
     if (kind === "write" || kind === "select") transaction.recordSnapshot(link.id);
+    if (link === primaryLink) transaction.recordPrimaryLocks(analysis);
     extended.locations.onSuccess(analysis, link);
     names.onSqlDone(analysis);
     block.onSuccess(analysis, link);

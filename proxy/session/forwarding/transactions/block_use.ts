@@ -43,6 +43,8 @@ export interface BlockView {
   readonly log: BlockLog | undefined;
   /** Whether a later statement may need another connection to the primary. */
   readonly defersChoice: boolean;
+  /** Whether disable_load_balance_on_write lets reads leave a block that holds table locks on the primary. */
+  readonly balancesAfterWrite: boolean;
   /** Whether the statement would have to wait for a connection to this server. */
   wouldWait(link: NodeLink): boolean;
   /** Whether the server itself rejects writes. */
@@ -72,6 +74,8 @@ export function targetInBlock(statement: RoutedStatement, block: BlockView): Tar
 /** Whether a read can use a standby although its block is fixed to the primary. */
 function mayRunAlone({ analysis, link, reason, shape }: RoutedStatement, block: BlockView) {
   if (reason === "backend_pid") return true;
+  // No server detects a deadlock between this read, the block and a migration's replayed lock.
+  if (block.transaction.mayBlockMigration && !block.balancesAfterWrite) return false;
   // The holders of that pool may be waiting for this client's locks.
   return shape === "whole" && analysis.statement.kind !== "deallocate" && !block.wouldWait(link);
 }

@@ -259,6 +259,8 @@ export class TransactionBlock implements BlockLocation {
     this.#hasJustEnded = false;
     if (statement === undefined || this.#state.name === "none") this.#trackBegin(statement);
     if (analysis !== undefined && mayTakeSnapshot(analysis)) transaction.recordSnapshot(link.id);
+    if (analysis !== undefined && link === this.#session.primaryLink)
+      transaction.recordPrimaryLocks(analysis);
     if (analysis?.settingChanges.length && transaction.isOpen) parameters.onLocalSetting();
     this.#use(link, use, analysis === undefined || mayTakeSnapshot(analysis));
     return true;

@@ -27,6 +27,8 @@ type Options = {
   readonly isLazy?: true;
   readonly isPoolFull?: true;
   readonly dependsOnBlock?: true;
+  readonly hasLocks?: true;
+  readonly balancesAfterWrite?: true;
 };
 type Row = readonly [sql: string, routedTo: Server, options: Options, expected: string];
 
@@ -36,6 +38,7 @@ function targetOf(isMovable: boolean, sql: string, routedTo: Server, options: Op
   const transaction = new ClientTransaction();
   transaction.isolation = options.isolation ?? "read_committed";
   transaction.readOnlyTransaction = options.isReadOnly === true;
+  transaction.mayBlockMigration = options.hasLocks === true;
   transaction.block = { node: undefined, isMovable, isLazy: options.isLazy === true };
   const target = targetInBlock(
     { ...text(sql), link: links[routedTo], reason, shape, size },
@@ -47,6 +50,7 @@ function targetOf(isMovable: boolean, sql: string, routedTo: Server, options: Op
       wouldWait: () => options.isPoolFull === true,
       isStandby: (link) => link === links.standby,
       defersChoice: false,
+      balancesAfterWrite: options.balancesAfterWrite === true,
       isMovableRead: () => options.dependsOnBlock !== true,
     },
   );
@@ -91,6 +95,13 @@ test.each<Row>([
 test.each<Row>([
   [write, "primary", { on: "primary", reason: "write" }, "fix on primary"],
   [read, "standby", { on: "primary" }, "alone on standby"],
+  [read, "standby", { on: "primary", hasLocks: true }, "fix on primary"],
+  [
+    read,
+    "standby",
+    { on: "primary", hasLocks: true, balancesAfterWrite: true },
+    "alone on standby",
+  ],
   [read, "standby", { on: "primary", shape: "limited" }, "fix on primary"],
   [read, "standby", { on: "primary", isPoolFull: true }, "fix on primary"],
   [read, "standby", { on: "primary", isPoolFull: true, reason: "backend_pid" }, "alone on standby"],
