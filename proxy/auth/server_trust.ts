@@ -117,6 +117,6 @@ export const notTrusted = (user: string, reason: string): AuthenticationFailed =
     {
       sqlstate: "28000",
       detail: "The server admits pgpool without a password, but may not admit this client.",
-      hint: "Give the user a password in pool_passwd or in pgpool's URL, or set enable_pool_hba = on and add a rule for the client to pool_hba.conf.",
+      hint: "Give the user a password in pool_passwd or in pgpool's URL, or set enable_pool_hba = on and add a rule for the client to pool_hba.conf. If the server trusts the client, grant sr_check_user SELECT on pg_hba_file_rules and EXECUTE on pg_hba_file_rules().",
     },
   );
