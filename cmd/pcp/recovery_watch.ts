@@ -1,6 +1,6 @@
 /** Shows the progress of online recovery for pcp_recovery_node. */
 import { setTimeout as delay } from "node:timers/promises";
-import { parseProgress } from "../../core/failover/recovery/recovery_progress.ts";
+import { INITIAL_STEP, parseProgress } from "../../core/failover/recovery/recovery_progress.ts";
 import { decodeSummary } from "../../core/pcp/status.ts";
 import type { PcpClient } from "../../pcp/client.ts";
 import { PcpFailure } from "../../pcp/client.ts";
@@ -22,7 +22,8 @@ export async function watchRecovery(
       const { texts } = await client.request({ kind: "status" });
       const last = decodeSummary(texts)?.events.findLast(({ node_id }) => node_id === node);
       const found = last && parseProgress(last.text);
-      if (found !== undefined && !signal.aborted) progress.show(found.step, found.share);
+      if (found !== undefined && found.step !== INITIAL_STEP && !signal.aborted)
+        progress.show(found.step, found.share);
       // Rejects only on abort, which ends the loop.
       await delay(POLL_INTERVAL_MS, undefined, { signal }).catch(() => {});
     }

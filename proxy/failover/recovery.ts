@@ -19,7 +19,7 @@ import {
   stageCommand,
   type WalHistory,
 } from "../../core/failover/recovery/recovery.ts";
-import type { NodeRecovery } from "../../core/failover/recovery/recovery_progress.ts";
+import { INITIAL_STEP, type NodeRecovery } from "../../core/failover/recovery/recovery_progress.ts";
 import { parseLsn } from "../../core/failover/servers/lsn.ts";
 import type {
   ClusterControl,
@@ -120,7 +120,7 @@ export class OnlineRecovery {
       throw new RecoveryFailed(message, undefined, "FATAL");
     }
     const plan = planRecovery(this.#options.control.state, node);
-    this.#setProgress(plan, "starting");
+    this.#setProgress(plan, INITIAL_STEP);
     try {
       this.#options.log.write("LOG", `starting recovering node ${node}`, {
         detail: `from node ${plan.source}`,

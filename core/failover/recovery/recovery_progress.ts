@@ -12,6 +12,9 @@ export type RecoveryProgress = {
   readonly share: number | undefined;
 };
 
+/** The step until the first one that takes time. */
+export const INITIAL_STEP = "starting";
+
 export type NodeRecovery = RecoveryProgress & { readonly node: NodeId };
 
 export function formatProgress({ step, share }: RecoveryProgress): string {

@@ -92,7 +92,7 @@ export class Site {
       owner: this.scope.owner,
       deadlineMs: 120_000,
     });
-    const configErrors = stderr.replace(/^(?:copying|starting|waiting|stopping)\b.*\n/gm, "");
+    const configErrors = stderr.replace(/^(?:copying|starting|waiting|stopping) .*\n/gm, "");
     return stdout.includes("Command Successful") ? configErrors : `${stdout}${configErrors}`;
   }
 
