@@ -33,6 +33,7 @@ export type StandbyVerifierPorts = {
   readonly mayWrite: (node: NodeId, serverId: string) => Promise<boolean>;
   /** Precedes the standby's first read. */
   readonly onVerified: () => Promise<void>;
+  /** Repeated until a check has marked the standby as foreign, since a running one can miss it. */
   readonly onDiverged: () => void;
 };
 
@@ -160,11 +161,20 @@ export class StandbyVerifier {
     for (;;) {
       await this.#verifyAll();
       this.#logDelays();
+      if (this.#hasUnmarkedDivergence) this.#ports.onDiverged();
       if (this.#attempts.size === 0 || signal.aborted) break;
       const options = { signal: this.#wake.signal, ref: false };
       await sleep(RETRY_MS, undefined, options).catch(() => {});
     }
     this.#running = undefined;
+  }
+
+  get #hasUnmarkedDivergence(): boolean {
+    const { nodes } = this.#ports.controller.state;
+    return this.#attempts.entries().some(([id, { divergedId }]) => {
+      const node = nodes[id];
+      return divergedId !== undefined && node !== undefined && isLive(node) && !node.isForeign;
+    });
   }
 
   /** The attempts that can make progress. */
@@ -216,7 +226,7 @@ export class StandbyVerifier {
   async #readMarker(node: NodeId, attempt: Attempt, pollsMax: number): Promise<void> {
     const { marker } = attempt;
     if (marker === undefined) return;
-    const { withNode, onVerified, onDiverged } = this.#ports;
+    const { withNode, onVerified } = this.#ports;
     const isCurrent = () => this.#attempts.get(node) === attempt;
     const { status, serverId, peer } = await withNode(node, async (backend) => {
       const [[serverId = ""] = []] = await queryRows(backend, serverSql);
@@ -230,10 +240,8 @@ export class StandbyVerifier {
     if (status === "replayed") await onVerified();
     if (!isCurrent()) return;
     if (status === "expired") attempt.marker = undefined;
-    else if (status === "diverged") {
-      attempt.divergedId = serverId;
-      onDiverged();
-    } else if (status === "replayed") {
+    else if (status === "diverged") attempt.divergedId = serverId;
+    else if (status === "replayed") {
       this.#add(node, serverId, peer.kind === "tcp" ? peer.host : undefined);
       this.#finish(node);
     }
