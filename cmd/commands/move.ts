@@ -12,9 +12,10 @@ import {
 } from "../cli/options.ts";
 import { maskProcessTitle } from "../cli/process_title.ts";
 import { check, copy } from "../move/copy.ts";
+import { MoveFailed } from "../move/errors.ts";
 import { finish } from "../move/finish.ts";
 import { Job } from "../move/job.ts";
-import { type Endpoint, MoveFailed, unlessAborted } from "../move/session.ts";
+import { type Endpoint, unlessAborted } from "../move/session.ts";
 import { type SwitchOptions, switchClusters } from "../move/switch.ts";
 import {
   connectionFlags,

@@ -10,12 +10,13 @@ import {
 } from "../../core/move/checks.ts";
 import type { DatabasePair, MoveFacts } from "../../core/move/facts.ts";
 import { isWritable, phaseOf } from "../../core/move/phase.ts";
-import { installTriggers, prepare, setFenced } from "./fence.ts";
+import { MoveFailed, withHint } from "./errors.ts";
+import { fence } from "./fence.ts";
 import { OWN_SUBSCRIPTION } from "./inventory.ts";
-import { type Job, type Link, withHint } from "./job.ts";
+import type { Job, Link } from "./job.ts";
 import { publish, subscribe } from "./replication.ts";
 import { findDumpPrograms, SchemaCopier } from "./schema.ts";
-import { MoveFailed, type Session } from "./session.ts";
+import type { Session } from "./session.ts";
 
 export async function check(job: Job): Promise<string> {
   const facts = await job.readFacts();
@@ -73,8 +74,8 @@ async function copySchemas(job: Job, facts: MoveFacts, bindir: string | undefine
   }
   for (const { name } of databases) {
     print(`copying the schema of database "${name}"`);
-    // The dump then contains the schema pgpool_move, which marks the copy as complete.
-    await prepare(await job.session(source, name));
+    // The dump then contains the publication, which marks the copy as complete.
+    await publish(await job.session(source, name), []);
     await copier.withFallback(() => copier.copyDatabase(name));
   }
 }
@@ -83,10 +84,8 @@ async function replicate(job: Job, pair: DatabasePair): Promise<Link> {
   const link = await job.link(pair.name);
   const { source, target } = link;
   const tables = tablesToMove(pair.source);
-  for (const session of [source, target]) await prepare(session);
   // A pgpool that restarts with the new addresses must not write before the switch.
-  await installTriggers(target);
-  await setFenced(target, true);
+  await fence(target);
   const isSubscribed = pair.target?.subscription === "enabled";
   const refresh = () => target.rows("ALTER SUBSCRIPTION pgpool_move REFRESH PUBLICATION");
   // A table that was dropped and created again must leave the subscription, to be copied again.

@@ -1,11 +1,12 @@
 /** `pgpool move finish` ends the replication in either direction. The unused cluster stays fenced. */
 
 import { isWritable } from "../../core/move/phase.ts";
+import { MoveFailed, withHint } from "./errors.ts";
 import { removeFence } from "./fence.ts";
 import { readState } from "./inventory.ts";
-import { type Job, withHint } from "./job.ts";
+import type { Job } from "./job.ts";
 import { stopReplication, unpublish } from "./replication.ts";
-import { type Endpoint, MoveFailed, type Session } from "./session.ts";
+import type { Endpoint, Session } from "./session.ts";
 
 type Cluster = { readonly sessions: readonly Session[]; readonly isWritable: boolean };
 

@@ -19,6 +19,7 @@ export const HAS_USER_DATA = `(EXISTS (SELECT FROM pg_extension WHERE c.oid = AN
   OR NOT EXISTS (SELECT FROM pg_depend WHERE classid = c.tableoid AND objid = c.oid AND deptype = 'e'))`;
 
 export const IN_THIS_DATABASE = "(SELECT oid FROM pg_database WHERE datname = current_database())";
+export const OWN_PUBLICATION = "pg_publication WHERE pubname = 'pgpool_move'";
 export const OWN_SUBSCRIPTION = `pg_subscription WHERE subname = 'pgpool_move' AND subdbid = ${IN_THIS_DATABASE}`;
 
 export const qualifiedName = ([schema = "", name = ""]: readonly string[]): string =>
@@ -66,7 +67,7 @@ const OBJECTS_SQL = `SELECT type || ' ' || replace(identity, '"', '') FROM (
 
 export async function readState(session: Session): Promise<DatabaseState> {
   const [[isPrepared, isFenced, isEnabled] = []] = await session.rows(`SELECT
-    to_regnamespace('pgpool_move') IS NOT NULL,
+    to_regnamespace('pgpool_move') IS NOT NULL OR EXISTS (SELECT FROM ${OWN_PUBLICATION}),
     EXISTS (SELECT FROM pg_proc WHERE pronamespace = to_regnamespace('pgpool_move') AND prosrc ~ 'RAISE'),
     (SELECT subenabled FROM ${OWN_SUBSCRIPTION})`);
   return {
@@ -82,6 +83,10 @@ export async function readDatabase(session: Session): Promise<DatabaseFacts> {
   return {
     ...(await readState(session)),
     tables,
+    publicationOid: await session.value(`SELECT oid FROM ${OWN_PUBLICATION}`),
+    subscribedOid:
+      await session.value(`SELECT substring(subconninfo FROM '.*application_name=''?pgpool_move_([0-9]+)')
+      FROM ${OWN_SUBSCRIPTION}`),
     objects: await session.column(OBJECTS_SQL),
     extensions: await session.column("SELECT extname FROM pg_extension"),
     hasLargeObjects: await session.test("EXISTS (SELECT FROM pg_largeobject_metadata)"),
@@ -105,6 +110,8 @@ async function readTable(session: Session, row: readonly string[]): Promise<Tabl
     isExtensionDefault:
       Boolean(extensionFilter) &&
       !(await session.test(`EXISTS (SELECT FROM ONLY ${name}${extensionFilter})`)),
+    isEmptyExtensionTable:
+      Boolean(extensionFilter) && !(await session.test(`EXISTS (SELECT FROM ONLY ${name})`)),
   };
 }
 

@@ -2,8 +2,9 @@
 
 import { tablesToBeEmpty } from "../../core/move/checks.ts";
 import type { DatabasePair, MoveFacts } from "../../core/move/facts.ts";
+import { MoveFailed } from "./errors.ts";
 import { readCluster, readDatabase, readPopulated } from "./inventory.ts";
-import { type Endpoint, MoveFailed, Session } from "./session.ts";
+import { type Endpoint, Session } from "./session.ts";
 
 const MIN_MAJOR = 12;
 
@@ -52,7 +53,8 @@ export class Job {
   ): Promise<Session> {
     const key = `${endpoint.side} ${database}`;
     const session =
-      this.#sessions.get(key) ?? (await Session.open(endpoint, database, this.signal));
+      this.#sessions.get(key) ??
+      (await Session.open(endpoint, database, this.signal, this.options.print));
     this.#sessions.set(key, session);
     return session;
   }
@@ -118,10 +120,4 @@ export class Job {
   close(): void {
     for (const session of this.#sessions.values()) session.close();
   }
-}
-
-/** Adds where the clients are and what to do next. */
-export function withHint(error: unknown, hint: string): MoveFailed {
-  const { message, detail, hint: own } = error as MoveFailed;
-  return new MoveFailed(message, { detail, hint: own ? `${own} ${hint}` : hint, cause: error });
 }

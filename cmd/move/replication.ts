@@ -1,13 +1,13 @@
 /** The publication, subscription and slot of one database, in either direction. */
 
-import { randomUUID } from "node:crypto";
 import { setTimeout as delay } from "node:timers/promises";
 import { formatConninfo } from "../../core/failover/servers/conninfo.ts";
 import type { TableFacts } from "../../core/move/facts.ts";
-import { literal } from "../../core/sql/syntax/quoting.ts";
+import { literal, quoteName } from "../../core/sql/syntax/quoting.ts";
 import {
   HAS_USER_DATA,
   IN_THIS_DATABASE,
+  OWN_PUBLICATION,
   OWN_SUBSCRIPTION,
   qualifiedName,
   readState,
@@ -20,10 +20,20 @@ const SLOT_NAME = `'pgpool_move_' || ${IN_THIS_DATABASE}`;
 const SUBSCRIPTION_OPTIONS = ["host", "port", "user", "password", "sslmode", "channel_binding"];
 const SEQUENCES_PER_QUERY = 200;
 
+/** A dump includes the publication and its owner, which must not keep the tables' owner from restoring it. */
+const PUBLICATION_OWNER_SQL = `SELECT pg_get_userbyid(CASE count(DISTINCT c.relowner) WHEN 1 THEN min(c.relowner)
+    ELSE (SELECT datdba FROM pg_database WHERE datname = current_database()) END)
+  FROM ${USER_RELATIONS} WHERE c.relkind = 'r'
+    AND NOT EXISTS (SELECT FROM pg_depend WHERE classid = c.tableoid AND objid = c.oid AND deptype = 'e')`;
+
 /** With FOR ALL TABLES, a table created later without a replica identity would reject updates. */
 export async function publish(session: Session, tables: readonly TableFacts[]): Promise<void> {
-  if (!(await session.test("EXISTS (SELECT FROM pg_publication WHERE pubname = 'pgpool_move')")))
-    await session.rows("CREATE PUBLICATION pgpool_move FOR TABLE pgpool_move.markers");
+  if (!(await session.test(`EXISTS (SELECT FROM ${OWN_PUBLICATION})`))) {
+    const owner = quoteName(await session.value(PUBLICATION_OWNER_SQL));
+    await session.rows(
+      `CREATE PUBLICATION pgpool_move; ALTER PUBLICATION pgpool_move OWNER TO ${owner}`,
+    );
+  }
   for (const { name } of tables)
     await session.rows(`ALTER PUBLICATION pgpool_move ADD TABLE ONLY ${name}`);
 }
@@ -43,7 +53,11 @@ export async function subscribe(
   const options = [...publisher.endpoint.conninfo].filter(([name]) =>
     SUBSCRIPTION_OPTIONS.includes(name),
   );
-  const conninfo = formatConninfo(new Map([...options, ["dbname", publisher.database]]));
+  // The OID reveals a publication that was created again, as by pg_restore --clean.
+  const name = await publisher.value(`SELECT 'pgpool_move_' || oid FROM ${OWN_PUBLICATION}`);
+  const conninfo = formatConninfo(
+    new Map([...options, ["dbname", publisher.database], ["application_name", name]]),
+  );
   // From PostgreSQL 16 on, changes are applied as the table's owner, which fails under its policies.
   const bypassesPolicies =
     tables.some(({ forcesRowSecurity }) => forcesRowSecurity) &&
@@ -86,13 +100,15 @@ async function dropSlots(publisher: Session, condition: string): Promise<void> {
   await publisher.rows(`SELECT pg_drop_replication_slot(slot_name) FROM ${slots}`);
 }
 
-/** Transactions are applied in commit order, so the arrival of a marker proves that of all earlier ones. */
+/** Waits until the subscriber has flushed every transaction that has committed so far. */
 export async function catchUp(publisher: Session, subscriber: Session): Promise<void> {
-  const token = literal(randomUUID());
-  await publisher.rows(`INSERT INTO pgpool_move.markers VALUES (${token})`);
-  while (
-    !(await subscriber.test(`EXISTS (SELECT FROM pgpool_move.markers WHERE token = ${token})`))
-  )
+  // The transaction ID causes a commit record, so that even an idle server passes this position.
+  const lsn = literal(await publisher.value("SELECT pg_current_wal_insert_lsn(), txid_current()"));
+  const isConfirmed = `confirmed_flush_lsn >= ${lsn} FROM pg_replication_slots WHERE slot_name = ${SLOT_NAME}`;
+  // The slot alone does not show which subscriber has confirmed it.
+  const isReceived = `bool_or(received_lsn >= ${lsn}) FROM pg_stat_subscription
+    WHERE subid = (SELECT oid FROM ${OWN_SUBSCRIPTION}) AND relid IS NULL`;
+  while (!((await publisher.test(isConfirmed)) && (await subscriber.test(isReceived))))
     await delay(10);
 }
 

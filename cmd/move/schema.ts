@@ -9,8 +9,9 @@ import { quoteName } from "../../core/sql/syntax/quoting.ts";
 import { entriesOf } from "../rejoin/files.ts";
 import { ProgramFailed, Programs } from "../rejoin/programs.ts";
 import { canRun } from "../setup/owner.ts";
+import { MoveFailed } from "./errors.ts";
 import type { Job } from "./job.ts";
-import { type Endpoint, MoveFailed } from "./session.ts";
+import type { Endpoint } from "./session.ts";
 
 const PROGRAMS = ["pg_dump", "pg_dumpall", "pg_restore", "psql"];
 /** Dumps are in the server's encoding. This one preserves their bytes. */

@@ -1,12 +1,13 @@
 /** The connections of `pgpool move` to a primary: one session per database. */
 
+import { setTimeout as delay } from "node:timers/promises";
 import { PgpoolError } from "../../core/base/errors.ts";
 import type { Conninfo } from "../../core/failover/servers/conninfo.ts";
 import { literal } from "../../core/sql/syntax/quoting.ts";
 import { SqlClient, SqlError } from "../cli/sql_client.ts";
 import { tlsFromEnvironment } from "../cli/sql_tls.ts";
-
-export class MoveFailed extends PgpoolError {}
+import { MoveFailed } from "./errors.ts";
+import { type Blocker, readBlockers, readWriters, waitForTransactions } from "./locks.ts";
 
 /** Lets a superuser's session write to a fenced database. */
 export const BYPASS_SETTING = "pgpool_move.bypass";
@@ -19,13 +20,20 @@ const SETTINGS = {
   default_transaction_read_only: "off",
   default_transaction_isolation: "read committed",
   synchronous_commit: "on",
-  // Clients queue behind a lock request. Autovacuum yields after one second.
-  lock_timeout: "2s",
+  // Clients queue behind a lock request, so it must not wait for long.
+  lock_timeout: "1s",
+  // Autovacuum is canceled after this time.
+  deadlock_timeout: "200ms",
   statement_timeout: "0",
   transaction_timeout: "0",
   idle_session_timeout: "0",
   client_connection_check_interval: "1s",
 };
+
+/** lock_not_available and deadlock_detected. */
+const LOCK_ERRORS = ["55P03", "40P01"];
+/** Well below lock_timeout, because the blockers are visible only during the wait. */
+const BLOCKER_POLL_MS = 300;
 
 const TLS_VARIABLES = {
   sslmode: "PGSSLMODE",
@@ -37,11 +45,14 @@ const TLS_VARIABLES = {
 
 export type Endpoint = { readonly side: "source" | "target"; readonly conninfo: Conninfo };
 
+type Print = (line: string) => void;
+
 export class Session {
   readonly endpoint: Endpoint;
   readonly database: string;
   readonly signal: AbortSignal;
   readonly #client: SqlClient;
+  readonly #print: Print;
   #pid = "";
 
   private constructor(
@@ -49,16 +60,23 @@ export class Session {
     database: string,
     client: SqlClient,
     signal: AbortSignal,
+    print: Print,
   ) {
     this.endpoint = endpoint;
     this.database = database;
     this.signal = signal;
     this.#client = client;
+    this.#print = print;
   }
 
-  static async open(endpoint: Endpoint, database: string, signal: AbortSignal): Promise<Session> {
+  static async open(
+    endpoint: Endpoint,
+    database: string,
+    signal: AbortSignal,
+    print: Print,
+  ): Promise<Session> {
     const client = await unlessAborted(connect(endpoint, database), signal);
-    const session = new Session(endpoint, database, client, signal);
+    const session = new Session(endpoint, database, client, signal, print);
     try {
       await session.#configure();
       return session;
@@ -88,19 +106,67 @@ export class Session {
   /** A new session. The lock ensures that a statement of this one cannot commit later. */
   async reopen(signal: AbortSignal): Promise<Session> {
     this.close();
-    const next = await Session.open(this.endpoint, this.database, signal);
+    const next = await Session.open(this.endpoint, this.database, signal, this.#print);
     await next.rows(`SELECT pg_terminate_backend(pid) FROM pg_stat_activity
       WHERE pid = ${this.#pid} AND pid <> pg_backend_pid() AND application_name = 'pgpool move'`);
     await next.rows(`SELECT pg_advisory_lock(${LOCK_KEY})`);
     return next;
   }
 
-  /** NULL is returned as an empty string. */
+  /** NULL is returned as an empty string. After a lock timeout, retries when the blockers have ended. */
   async rows(sql: string): Promise<string[][]> {
+    while (true) {
+      const done = new AbortController();
+      let blockers: readonly Blocker[] = [];
+      // Without the blockers, the statement is still retried.
+      this.#watchBlockers(done.signal, (found) => {
+        blockers = found;
+      }).catch(() => {});
+      try {
+        return await this.#query(sql);
+      } catch (error) {
+        const { cause } = error as Error;
+        const isLockError = cause instanceof SqlError && LOCK_ERRORS.includes(cause.sqlstate);
+        if (this.signal.aborted ? blockers.length === 0 : !isLockError) throw error;
+      } finally {
+        done.abort();
+      }
+      // After an interruption, this fails at once and names the blockers.
+      await this.#waitFor(blockers);
+    }
+  }
+
+  /** Waits for the transactions, also prepared ones, that are writing now. Takes no lock. */
+  async waitForWriters(): Promise<void> {
+    await this.#waitFor(await readWriters((sql) => this.rows(sql)));
+  }
+
+  #waitFor(blockers: readonly Blocker[]): Promise<void> {
+    const print = (line: string) => this.#print(`${line} on the ${this.endpoint.side}`);
+    return waitForTransactions((sql) => this.#query(sql), blockers, print);
+  }
+
+  /** Opens a second connection, but only if the statement is slow. */
+  async #watchBlockers(done: AbortSignal, report: (found: Blocker[]) => void): Promise<void> {
+    await delay(BLOCKER_POLL_MS, undefined, { signal: done });
+    if (this.#pid === "") return;
+    const client = await connect(this.endpoint, this.database);
+    try {
+      await client.query("SET search_path = pg_catalog");
+      while (!done.aborted) {
+        const found = await readBlockers((sql) => textRows(client, sql), this.#pid);
+        if (found.length > 0) report(found);
+        await delay(BLOCKER_POLL_MS, undefined, { signal: done });
+      }
+    } finally {
+      client.close();
+    }
+  }
+
+  async #query(sql: string): Promise<string[][]> {
     this.signal.throwIfAborted();
     try {
-      const { rows } = await unlessAborted(this.#client.query(sql), this.signal);
-      return rows.map((row) => row.map((value) => value ?? ""));
+      return await unlessAborted(textRows(this.#client, sql), this.signal);
     } catch (error) {
       this.signal.throwIfAborted();
       throw failure(
@@ -137,6 +203,11 @@ export class Session {
   close(): void {
     this.#client.close();
   }
+}
+
+async function textRows(client: SqlClient, sql: string): Promise<string[][]> {
+  const { rows } = await client.query(sql);
+  return rows.map((row) => row.map((value) => value ?? ""));
 }
 
 async function connect({ side, conninfo }: Endpoint, database: string): Promise<SqlClient> {

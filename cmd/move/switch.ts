@@ -7,8 +7,9 @@ import { switchProblems, tablesToMove } from "../../core/move/checks.ts";
 import type { MoveFacts } from "../../core/move/facts.ts";
 import { phaseOf } from "../../core/move/phase.ts";
 import { commandText } from "../../core/reports/console/command.ts";
-import { installTriggers, setFenced, waitForWriters } from "./fence.ts";
-import { type Job, type Link, withHint } from "./job.ts";
+import { MoveFailed, withHint } from "./errors.ts";
+import { fence, installTriggers, removeFence, unfence } from "./fence.ts";
+import type { Job, Link } from "./job.ts";
 import {
   catchUp,
   copySequences,
@@ -18,7 +19,7 @@ import {
   unpublish,
   unsubscribe,
 } from "./replication.ts";
-import { MoveFailed, type Session } from "./session.ts";
+import type { Session } from "./session.ts";
 
 export type SwitchOptions = {
   /** Runs a console command on pgpool. Aborting cancels a pending PAUSE. */
@@ -29,7 +30,7 @@ export type SwitchOptions = {
 
 /** The rest of the pause is left for the reload or the rollback. */
 const PAUSE_SHARE = 0.8;
-const ROLLBACK_TIMEOUT_MS = 30_000;
+const ROLLBACK_SECONDS = 30;
 const RUN_AGAIN = "Correct the cause, and run this command again.";
 
 export async function switchClusters(job: Job, options: SwitchOptions): Promise<string> {
@@ -45,6 +46,7 @@ export async function switchClusters(job: Job, options: SwitchOptions): Promise<
   const operation = new Switch(job, facts, links, options);
   if (phase === "switched") {
     await operation.requireOnTarget();
+    await operation.removeFence("target");
     return "clients already use the target";
   }
   await (phase === "committed" ? operation.resumeCommitted() : operation.run());
@@ -56,7 +58,8 @@ class Switch {
   readonly #facts: MoveFacts;
   readonly #links: readonly Link[];
   readonly #options: SwitchOptions;
-  #mayBePaused = false;
+  /** Unknown if the PAUSE was interrupted or an earlier command sent it. */
+  #isPaused: boolean | "unknown" = false;
   #isCommitted = false;
   /** For the message of a timeout. */
   #step = "";
@@ -82,6 +85,7 @@ class Switch {
       throw this.#isCommitted ? error : withHint(error, await this.#rollBack());
     }
     await this.#startReverseReplication();
+    await this.removeFence("target");
     if (reloadFailure === undefined) return;
     throw withHint(
       reloadFailure,
@@ -91,9 +95,18 @@ class Switch {
 
   async resumeCommitted(): Promise<void> {
     await this.requireOnTarget();
-    this.#mayBePaused = true;
+    this.#isPaused = "unknown";
     await this.#job.uninterruptibly(() => this.#openTarget());
     await this.#startReverseReplication();
+    await this.removeFence("target");
+  }
+
+  /** Drops the inactive triggers of the cluster in use. Writes do not depend on it, so a failure is a warning. */
+  async removeFence(side: keyof Link): Promise<void> {
+    if (await this.#inNewSessions(side, this.#options.timeoutSeconds, removeFence)) return;
+    this.#job.options.warn(
+      `WARNING:  inactive triggers may remain on the ${side} until "pgpool move switch" or "pgpool move finish" runs`,
+    );
   }
 
   requireOnTarget(): Promise<void> {
@@ -107,22 +120,27 @@ class Switch {
     // A command that was killed may have left the source fenced.
     await this.#forEach(async (link) => {
       await unsubscribe(link.source);
-      await setFenced(link.source, false);
+      await unfence(link.source);
       await unpublish(link.target);
     });
     this.#job.requireNone(switchProblems(this.#facts));
     await this.#checkPgpool(source.serverId, target.serverId);
-    this.#begin("installing the triggers of the fence");
-    await this.#forEach(async (link, at) => {
-      await installTriggers(link.source);
-      await installTriggers(link.target);
-      const pair = databases[at];
-      if (pair !== undefined) await publish(link.target, tablesToMove(pair.source));
-    });
-    await this.#within(this.#options.timeoutSeconds, () => this.#catchUp());
+    const { timeoutSeconds } = this.#options;
+    this.#begin("publishing the tables of the target");
+    await this.#within(timeoutSeconds, () =>
+      this.#forEach(async (link, at) => {
+        await installTriggers(link.target);
+        const pair = databases[at];
+        if (pair !== undefined) await publish(link.target, tablesToMove(pair.source));
+      }),
+    );
+    await this.#within(timeoutSeconds, () => this.#catchUp());
     this.#begin("refreshing materialized views");
     await this.#forEach((link) => refreshMaterializedViews(link.source, link.target));
-    await this.#within(this.#options.timeoutSeconds, () => this.#catchUp());
+    // Otherwise all clients would be paused until a long transaction ends.
+    this.#begin("waiting for open write transactions");
+    await this.#within(timeoutSeconds, () => this.#forEach((link) => link.source.waitForWriters()));
+    await this.#within(timeoutSeconds, () => this.#catchUp());
   }
 
   async #pauseAndFence(): Promise<void> {
@@ -133,25 +151,18 @@ class Switch {
         commandText("PAUSE", { duration: `${timeoutSeconds}s`, peers }),
         this.#job.signal,
       );
-      this.#mayBePaused = true;
+      this.#isPaused = true;
     } catch (error) {
-      // If pgpool refused, any pause is somebody else's.
-      this.#mayBePaused = this.#job.signal.aborted;
+      // If pgpool refused, any pause belongs to another session.
+      if (this.#job.signal.aborted) this.#isPaused = "unknown";
       throw error;
     }
-    this.#begin("fencing the source and waiting for its open transactions");
-    await this.#forEach(async ({ source }) => {
-      await setFenced(source, true);
-      await waitForWriters(source);
-    });
+    this.#begin("fencing the source");
+    await this.#forEach(({ source }) => fence(source));
     // Only now is the schema final.
     const facts = await this.#job.readFacts();
     this.#job.requireNone(switchProblems(facts));
     this.#requireSameTables(facts);
-    await this.#forEach(async ({ source }) => {
-      await installTriggers(source); // a migration may have disabled one
-      await waitForWriters(source);
-    });
     await this.#catchUp();
     this.#begin("copying sequences and preparing the reverse replication");
     await this.#forEach(async ({ source, target }, at) => {
@@ -192,7 +203,7 @@ class Switch {
     try {
       await this.#forEach(async ({ target }) => {
         await unsubscribe(target);
-        await setFenced(target, false);
+        await unfence(target);
       });
     } catch (error) {
       throw withHint(
@@ -218,39 +229,50 @@ class Switch {
     }
   }
 
-  /** Uses new sessions, since the others may be broken or interrupted. Resolves to a hint. */
+  /** Resolves to a hint. */
   async #rollBack(): Promise<string> {
-    const signal = AbortSignal.timeout(ROLLBACK_TIMEOUT_MS);
-    const undo = async (side: keyof Link, work: (session: Session) => Promise<void>) => {
-      const results = await Promise.allSettled(
-        this.#links.map(async (link) => {
-          const session = await link[side].reopen(signal);
-          await work(session).finally(() => session.close());
-        }),
-      );
-      const failures = results.filter((result) => result.status === "rejected");
-      for (const { reason } of failures)
-        this.#job.options.warn(`WARNING:  ${(reason as Error).message}`);
-      return failures.length === 0;
-    };
-    const isWritable = await undo("source", async (source) => {
-      await setFenced(source, false);
+    const isWritable = await this.#inNewSessions("source", ROLLBACK_SECONDS, async (source) => {
+      await unfence(source);
       await unsubscribe(source);
     });
     await this.#resume();
-    await undo("target", unpublish);
+    await this.#inNewSessions("target", ROLLBACK_SECONDS, unpublish);
+    if (isWritable) await this.removeFence("source");
     return isWritable
       ? `The switch was canceled: the source has all rows and accepts writes. ${RUN_AGAIN}`
       : `The source has all rows, but may reject writes. ${RUN_AGAIN}`;
   }
 
+  /** The job's sessions may be broken or interrupted. Prints failures, and resolves to false after any. */
+  async #inNewSessions(
+    side: keyof Link,
+    seconds: number,
+    work: (session: Session) => Promise<void>,
+  ): Promise<boolean> {
+    const signal = AbortSignal.timeout(seconds * 1000);
+    const results = await Promise.allSettled(
+      this.#links.map(async (link) => {
+        const session = await link[side].reopen(signal);
+        await work(session).finally(() => session.close());
+      }),
+    );
+    const failures = results.filter((result) => result.status === "rejected");
+    for (const { reason } of failures) this.#warn(reason);
+    return failures.length === 0;
+  }
+
+  #warn({ message, detail }: MoveFailed): void {
+    this.#job.options.warn(`WARNING:  ${message}${detail ? `\nDETAIL:  ${detail}` : ""}`);
+  }
+
   async #resume(): Promise<void> {
-    if (!this.#mayBePaused) return;
+    if (this.#isPaused === false) return;
     const { execute, peers } = this.#options;
     this.#begin("resuming clients");
-    await execute(commandText("RESUME", { peers })).catch((error: Error) =>
-      this.#job.options.warn(`WARNING:  ${error.message}`),
-    );
+    await execute(commandText("RESUME", { peers })).catch((error: MoveFailed) => {
+      // An interrupted PAUSE usually cancels itself, and any other ends at its deadline.
+      if (this.#isPaused === true) this.#warn(error);
+    });
   }
 
   async #checkPgpool(from: string, to: string): Promise<void> {

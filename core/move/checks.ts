@@ -12,8 +12,13 @@ import type {
 /** From this version on, a replica identity must not contain unpublished generated columns. */
 const GENERATED_IDENTITY_MAJOR = 18;
 
+/** An extension may fill an empty table later, as pg_cron does, so it is replicated if possible. */
 export const tablesToMove = ({ tables }: DatabaseFacts): readonly TableFacts[] =>
-  tables.filter(({ isExtensionDefault }) => !isExtensionDefault);
+  tables.filter(
+    (table) =>
+      !table.isExtensionDefault ||
+      (table.isEmptyExtensionTable && tableProblem(table, GENERATED_IDENTITY_MAJOR) === undefined),
+  );
 
 const byName = (database: DatabaseFacts | undefined) =>
   new Map(database?.tables.map((table) => [table.name, table]));
@@ -37,7 +42,8 @@ export function tablesToBeEmpty(source: DatabaseFacts, target: DatabaseFacts): r
 
 /** An existing schema is kept, so that the operator can load it beforehand. */
 export const needsSchema = (target: DatabaseFacts | undefined): boolean =>
-  target === undefined || (!target.isPrepared && tablesToMove(target).length === 0);
+  target === undefined ||
+  (!target.isPrepared && target.tables.every(({ isExtensionDefault }) => isExtensionDefault));
 
 export const missingRoles = ({ source, target }: MoveFacts): readonly string[] =>
   source.roles.filter((role) => !target.roles.includes(role));
@@ -123,6 +129,12 @@ function databaseProblems(pair: DatabasePair, cluster: ClusterFacts, major: numb
     ...when(
       target?.subscription === "disabled",
       "subscription pgpool_move is disabled on the target. Complete the interrupted switch, or enable it.",
+    ),
+    ...when(
+      target !== undefined &&
+        target.subscription !== "none" &&
+        target.subscribedOid !== source.publicationOid,
+      'publication pgpool_move was dropped or replaced, so the target may lack changes. Run "pgpool move finish", and start again with an empty target.',
     ),
     ...unavailable.map((name) => `extension "${name}" is not available on the target. Install it.`),
     ...tablesToMove(source).flatMap((table) => aboutTable(table, tableProblem(table, major))),

@@ -4,6 +4,8 @@ export type TableFacts = {
   readonly name: string;
   /** An extension's configuration table without user rows. `CREATE EXTENSION` restores it. */
   readonly isExtensionDefault: boolean;
+  /** An extension's configuration table without any rows. */
+  readonly isEmptyExtensionTable: boolean;
   readonly isUnlogged: boolean;
   /** Names and types, sorted. */
   readonly columns: string;
@@ -24,7 +26,7 @@ export type TableFacts = {
 };
 
 export type DatabaseState = {
-  /** The schema `pgpool_move` exists. */
+  /** The schema or the publication `pgpool_move` exists. */
   readonly isPrepared: boolean;
   readonly isFenced: boolean;
   /** The subscription in this database. */
@@ -33,6 +35,10 @@ export type DatabaseState = {
 
 export type DatabaseFacts = DatabaseState & {
   readonly tables: readonly TableFacts[];
+  /** The OID of the publication in this database, or an empty string. */
+  readonly publicationOid: string;
+  /** The OID that the other cluster's publication had when this database subscribed to it. */
+  readonly subscribedOid: string;
   /** Descriptions of the other schema objects, such as `view public.v`. */
   readonly objects: readonly string[];
   readonly extensions: readonly string[];

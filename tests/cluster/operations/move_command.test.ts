@@ -5,6 +5,7 @@ import { writeFileSync } from "node:fs";
 import { join } from "node:path";
 import {
   eventually,
+  mustRun,
   Pgpool,
   Postgres,
   pcpAdmin,
@@ -20,6 +21,8 @@ const test = await testNeeding("postgres (system)", "dist/pgpool");
 const scope = new Scope();
 let blue: Postgres;
 let green: Postgres;
+/** Subscribes to all tables of blue, and receives the restored dumps. */
+let warehouse: Postgres;
 let pgpool: Pgpool;
 /** Is never reloaded. */
 let stale: Pgpool;
@@ -28,8 +31,13 @@ const BYPASS = "SET pgpool_move.bypass = on;";
 const ODD = `"it's ""odd"""`;
 
 beforeAll(async () => {
-  const settings = { wal_level: "logical", wal_retrieve_retry_interval: "200ms" };
-  [blue, green] = await Promise.all([
+  const settings = {
+    wal_level: "logical",
+    wal_retrieve_retry_interval: "200ms",
+    max_logical_replication_workers: "6",
+  };
+  [blue, green, warehouse] = await Promise.all([
+    Postgres.create(scope, { settings }),
     Postgres.create(scope, { settings }),
     Postgres.create(scope, { settings }),
   ]);
@@ -41,6 +49,16 @@ beforeAll(async () => {
     INSERT INTO events (month) VALUES (1);
     CREATE MATERIALIZED VIEW totals AS SELECT count(*) FROM events;
     CREATE MATERIALIZED VIEW a_report AS TABLE totals`);
+  await warehouse.sql("CREATE ROLE clerk LOGIN CREATEDB; CREATE TABLE sales (id int PRIMARY KEY)");
+  await blue.sql("CREATE DATABASE shop OWNER clerk");
+  await blue.sql("CREATE DATABASE feed");
+  await blue.sql("SET ROLE clerk; CREATE TABLE items (id serial PRIMARY KEY)", "shop");
+  await blue.sql(
+    "CREATE TABLE sales (id serial PRIMARY KEY); CREATE PUBLICATION everything FOR ALL TABLES",
+    "feed",
+  );
+  await warehouse.sql(`CREATE SUBSCRIPTION everything
+    CONNECTION 'host=${blue.host} port=${blue.port} user=${superuser} dbname=feed' PUBLICATION everything`);
   const create = () =>
     Pgpool.create(scope, {
       backends: [blue],
@@ -78,6 +96,44 @@ const expectWritesOn = async ({ port }: Postgres) =>
   expect(await pgpool.sql(INSERT)).toEqual([{ port: String(port) }]);
 const countOn = (server: Postgres, rows: string) => server.value(`SELECT count(*) FROM ${rows}`);
 
+let restores = 0;
+
+/** The owner of a database can dump it, restore the dump and run a migration. */
+async function expectOwnerUnaffected(server: Postgres): Promise<void> {
+  const run = (program: string, { host, port }: Postgres, ...args: string[]) =>
+    mustRun([join(blue.install.bin, program), "-h", host, "-p", `${port}`, "-U", "clerk", ...args]);
+  const [file, copy] = [join(pgpool.dir, "shop.dump"), `restored_${++restores}`];
+  await run("pg_dump", server, "-Fc", "-f", file, "shop");
+  await warehouse.sql(`CREATE DATABASE ${copy} OWNER clerk`);
+  await run("pg_restore", warehouse, "--exit-on-error", "-d", copy, file);
+  await server.sql(
+    `SET ROLE clerk; ALTER TABLE items DISABLE TRIGGER ALL; ALTER TABLE items ENABLE TRIGGER ALL;
+    CREATE TABLE added (item int REFERENCES items); ALTER TABLE items ADD note text;
+    ALTER TABLE items ALTER note TYPE varchar(9); ALTER TABLE items DROP note; DROP TABLE added`,
+    "shop",
+  );
+}
+
+async function connectTo({ host, port }: Postgres): Promise<RawClient> {
+  const client = await RawClient.login({ host, port }, { user: superuser, database: "test" });
+  scope.defer(() => client.destroy());
+  return client;
+}
+
+function startSwitch(...options: string[]) {
+  const child = Bun.spawn(argvOf(["switch", ...options]), {
+    env: environment(),
+    stdout: "pipe",
+    stderr: "pipe",
+  });
+  scope.defer(() => child.kill("SIGKILL"));
+  let output = "";
+  void (async () => {
+    for await (const chunk of child.stdout) output += Buffer.from(chunk).toString();
+  })();
+  return { child, untilPrinted: (text: string) => eventually(() => output.includes(text)) };
+}
+
 test("a table that cannot be replicated is reported before anything changes", async () => {
   await blue.sql(`CREATE SCHEMA bad; SET search_path = bad; CREATE TABLE keyless (n int);
     CREATE UNLOGGED TABLE unlogged (n int PRIMARY KEY);
@@ -110,6 +166,7 @@ test("a table that cannot be replicated is reported before anything changes", as
 test("a table or partition that is added after the copy works, but prevents the switch", async () => {
   await mustMove("copy");
   await expect(green.sql(INSERT)).rejects.toThrow("fenced");
+  await expectOwnerUnaffected(blue);
   await blue.sql("CREATE TABLE later AS SELECT 1 AS n; UPDATE later SET n = 2; DROP TABLE later");
   const partition = "CREATE TABLE events_2 PARTITION OF events FOR VALUES IN (2)";
   await pgpool.sql(
@@ -126,40 +183,52 @@ test("a table or partition that is added after the copy works, but prevents the 
   await expectWritesOn(blue);
 });
 
-test("a timeout, Ctrl-C or a second run after SIGKILL returns the clients to the source", async () => {
+test("a timeout names the blocking transaction, and warns of nothing else", async () => {
   pgpool.writeFiles({ backend_port0: green.port });
-  const direct = await RawClient.login(
-    { host: blue.host, port: blue.port },
-    { user: superuser, database: "test" },
+  const client = await RawClient.login(pgpool.tcp, { user: superuser, database: "test" });
+  scope.defer(() => client.destroy());
+  await client.rows("BEGIN; INSERT INTO documents VALUES (1)");
+  expect(await refusalOf("switch -t 3")).toMatch(
+    /timed out while .*process \d+ .* lock on public.documents in database "test".*was canceled/s,
   );
-  scope.defer(() => direct.destroy());
-  // The fence waits for this transaction. It writes later, since it would block CREATE TRIGGER.
-  await direct.rows("BEGIN; LOCK pgpool_move.markers IN ROW EXCLUSIVE MODE");
-  expect(await refusalOf("switch -t 3")).toMatch(/timed out while .*The switch was canceled/s);
+  await client.rows("COMMIT; BEGIN; SELECT txid_current()");
+  const report = await refusalOf("switch -t 3");
+  expect(report).toContain("timed out while pausing clients");
+  expect(report).not.toContain("WARNING");
+  await client.rows("COMMIT");
   await expectWritesOn(blue);
-  await direct.rows("INSERT INTO documents VALUES (1)");
+});
+
+test("Ctrl-C or a second run after SIGKILL returns the clients to the source", async () => {
+  // The creation of the reverse slot waits for this transaction, after the source is fenced.
+  const direct = await connectTo(green);
+  await direct.rows("BEGIN; SELECT txid_current()");
   for (const signal of ["SIGINT", "SIGKILL"] as const) {
-    const child = Bun.spawn(argvOf(["switch"]), {
-      env: environment(),
-      stdout: "ignore",
-      stderr: "pipe",
-    });
-    scope.defer(() => child.kill("SIGKILL"));
-    await eventually(
-      async () => (await countOn(blue, "pg_proc WHERE prosrc ~ 'fenced by'")) === "2",
-    );
+    const { child, untilPrinted } = startSwitch();
+    await untilPrinted("copying sequences");
     child.kill(signal);
     await child.exited;
     if (signal === "SIGKILL") break;
     expect(await child.stderr.text()).toMatch(/interrupted.*The switch was canceled/s);
     await expectWritesOn(blue);
+    await expectOwnerUnaffected(blue);
   }
   await pgpool.pcp(["resume"]);
-  expect(await refusalOf("finish")).toContain("no cluster that accepts writes");
   await direct.rows("COMMIT");
+  for (const server of [blue, green])
+    await eventually(
+      async () => (await countOn(server, "pg_locks WHERE locktype = 'advisory'")) === "0",
+    );
+  expect(await refusalOf("finish")).toContain("no cluster that accepts writes");
   pgpool.writeFiles({ backend_port0: blue.port });
   expect(await refusalOf("switch")).toContain("The switch was canceled");
   await expectWritesOn(blue);
+});
+
+test("another subscriber of all tables still receives changes", async () => {
+  await blue.sql("INSERT INTO sales DEFAULT VALUES", "feed");
+  await eventually(async () => (await countOn(warehouse, "sales")) === "1");
+  await warehouse.sql("DROP SUBSCRIPTION everything");
 });
 
 test("after the switch the target has everything, and no pgpool can write to the source", async () => {
@@ -168,11 +237,21 @@ test("after the switch the target has everything, and no pgpool can write to the
   await client.rows(INSERT);
   const count = await countOn(blue, "events");
   pgpool.writeFiles({ backend_port0: green.port });
-  await mustMove("switch");
+  // Neither a long write on the source nor a long read on the target cancels the switch.
+  const [writer, reader] = [await connectTo(blue), await connectTo(green)];
+  await writer.rows("BEGIN; INSERT INTO documents VALUES (2)");
+  await reader.rows("BEGIN; TABLE events_2");
+  const { child, untilPrinted } = startSwitch();
+  await untilPrinted('lock on public.documents in database "test" on the source');
+  await writer.rows("COMMIT");
+  await untilPrinted('lock on public.events_2 in database "test" on the target');
+  await reader.rows("COMMIT");
+  expect([await child.exited, await child.stderr.text()]).toEqual([0, ""]);
+  await expectOwnerUnaffected(green);
   expect(
     await pgpool.sql(`SELECT count(*), (TABLE a_report) AS report, current_setting('work_mem') AS work_mem,
       (SELECT count(*) FROM documents) AS documents, to_regrole('clerk') AS role FROM events`),
-  ).toEqual([{ count, report: count, work_mem: "7MB", documents: "1", role: "clerk" }]);
+  ).toEqual([{ count, report: count, work_mem: "7MB", documents: "2", role: "clerk" }]);
   await expectWritesOn(green);
   for (const write of [
     INSERT,
@@ -196,6 +275,15 @@ test("a switch that was killed after the reload is completed, and the way back l
   expect([await countOn(blue, "documents"), await countOn(blue, ODD)]).toEqual(["0", "1"]);
   expect(await countOn(blue, "events")).toBe(await countOn(green, "events"));
   await expectWritesOn(blue);
+  await expectOwnerUnaffected(blue);
+});
+
+test("a publication that was created again prevents the switch", async () => {
+  await blue.sql(
+    "DROP PUBLICATION pgpool_move; CREATE PUBLICATION pgpool_move FOR TABLE items",
+    "shop",
+  );
+  expect(await refusalOf("switch")).toContain("publication pgpool_move was dropped or replaced");
 });
 
 test("finish leaves nothing on the cluster in use, even if the other is down", async () => {

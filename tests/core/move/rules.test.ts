@@ -42,6 +42,7 @@ test("both clusters must be able to publish and to subscribe", () => {
   });
   const source = {
     ...state(false, "none"),
+    ...{ publicationOid: "", subscribedOid: "" },
     ...{ tables: [], objects: [], extensions: [], hasLargeObjects: false, otherSubscriptions: [] },
   };
   const problems = copyProblems({
