@@ -41,13 +41,14 @@ import type { SharedResults } from "../query_cache/shared_results.ts";
 import { needsRebalancing } from "../routing/balance.ts";
 import type { WalFence } from "../routing/fence/wal_fence.ts";
 import { nodeAddress, standaloneAddress } from "../server/address.ts";
-import type { BackendAddress, BackendDeps, BackendLogin } from "../server/backend.ts";
+import type { Backend, BackendAddress, BackendDeps, BackendLogin } from "../server/backend.ts";
 import { CancelGuard } from "../server/cancel_guard.ts";
 import type { CancelKey, CancelKeys, Cancellable } from "../server/cancel_keys.ts";
 import { Draining } from "../server/draining.ts";
 import { Endpoints } from "../server/endpoints.ts";
 import type { EngineControl } from "../server/engine_control.ts";
 import { HostList } from "../server/host_list.ts";
+import { cancelLostStatements } from "../server/lost_statements.ts";
 import type { MonitorConnections } from "../server/monitor_connections.ts";
 import { ServerProbes } from "../server/server_probes.ts";
 import type { MessageBudget } from "../session/handler/message_budget.ts";
@@ -305,6 +306,9 @@ export class ClusterEngine implements LoginEngine {
     const deposed = stalePrimaries(publishedBefore, published, this.config.backends);
     const lost = goneNodes(healthyView(publishedBefore), healthyView(published));
     const gone = [...drained, ...lost, ...deposed];
+    const { primary } = publishedBefore;
+    if (primary !== undefined && published.nodes[primary]?.status === "down")
+      this.#cancelStatementsOn(primary);
     this.connections.closeUnusable();
     this.sharedPools.publish(state);
     if (before.primary !== state.primary) this.sharedPools.clearLoginCache();
@@ -321,6 +325,18 @@ export class ClusterEngine implements LoginEngine {
     for (const wake of this.#stateWaiters) wake();
   }
   readonly #stateWaiters = new Set<() => void>();
+
+  /** Must be called before the connections are closed. Includes those of disconnected clients. */
+  #cancelStatementsOn(node: NodeId): void {
+    const running = new Set<Backend>();
+    this.#eachClient(({ servers }) => {
+      for (const backend of servers.runningBackends()) running.add(backend);
+    });
+    for (const { pool } of this.sharedPools.all())
+      for (const { backend } of pool.abandoned) running.add(backend);
+    const backends = [...running].filter((backend) => backend.node === node);
+    void cancelLostStatements(node, backends, this, this.log);
+  }
 
   /** Resolves on the next cluster change or after `timeoutMs`. */
   async stateChanged(timeoutMs: number): Promise<void> {

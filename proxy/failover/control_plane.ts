@@ -24,7 +24,7 @@ import { hasMoved } from "../../core/config/server_move.ts";
 import type { HealthInput, NodeHealth } from "../../core/failover/health/health.ts";
 import type { PrimaryChange } from "../../core/failover/primary/primary_change.ts";
 import { serverOf } from "../../core/failover/primary/primary_record.ts";
-import { FORCE_SWITCHOVER_HINT } from "../../core/failover/promotion/catch_up.ts";
+import { lagHint } from "../../core/failover/promotion/catch_up.ts";
 import { promoterOf, promotesInternally } from "../../core/failover/promotion/promotion_limits.ts";
 import {
   hasBuiltinSwitchover,
@@ -779,7 +779,7 @@ export class ControlPlane implements ClusterControl, EngineControl {
     if (failure === undefined)
       return { kind: "done", warnings: dryRun ? [NOT_BUILTIN_WARNING] : [] };
     const why = `cannot switch over to node ${to}: ${failure}`;
-    return { kind: "refused", why, detail: FORCE_SWITCHOVER_HINT };
+    return { kind: "refused", why, detail: lagHint(to) };
   }
 
   /** Waits briefly, because a watchdog standby learns the new primary from the leader. */

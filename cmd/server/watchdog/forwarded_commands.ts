@@ -53,7 +53,11 @@ export class ForwardedCommands {
     );
     const [result] = await Promise.all(runs);
     if (!isCommand || result === undefined) return;
-    const refusal = result.kind === "refused" ? result.why : undefined;
+    // The message has one field, and the detail tells the operator how to proceed.
+    const refusal =
+      result.kind === "refused"
+        ? [result.why, result.detail].filter(Boolean).join(". ")
+        : undefined;
     await this.#deps.broadcast(COMMAND_RESULT, resultArguments(keyOf(call), refusal));
   }
 

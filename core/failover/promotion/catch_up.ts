@@ -1,5 +1,6 @@
 /** Decides whether the target of a planned promotion has every commit of the primary. */
 
+import type { NodeId } from "../../base/state.ts";
 import type { SwitchoverNodes } from "./switchover.ts";
 
 /** For each of two phases. A refusal must come within `ADMIN_WAIT_MS`, when a detach is acknowledged. */
@@ -40,5 +41,15 @@ export function formatBytes(bytes: bigint): string {
   return `${Math.round(size)} TB`;
 }
 
-export const FORCE_SWITCHOVER_HINT =
-  'To accept the loss of commits, run "pgpool pcp promote_node --switchover --force".';
+/** `writers` describes the processes with an open write transaction. Short transactions may be missed. */
+export const writesMessage = (node: NodeId, writers: readonly string[]): string =>
+  `node ${node} still receives writes${writers.length > 0 ? ` from ${writers.join(", ")}` : ""}`;
+
+export const lagHint = (to: NodeId): string =>
+  `Retry when node ${to} has caught up. ${forceHint(to)}`;
+
+export const writesHint = (to: NodeId): string =>
+  `Stop direct clients and scheduled jobs on the primary, and retry when node ${to} has caught up. ${forceHint(to)}`;
+
+const forceHint = (to: NodeId): string =>
+  `To accept the loss of commits, run "pgpool pcp promote_node --switchover --force -n ${to}".`;

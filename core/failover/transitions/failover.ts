@@ -23,7 +23,7 @@ import {
 import { isFailoverExternal } from "../../config/external_failover.ts";
 import type { Config } from "../../config/schema.ts";
 import type { PrimaryChange } from "../primary/primary_change.ts";
-import { type CatchUpRequest, FORCE_SWITCHOVER_HINT } from "../promotion/catch_up.ts";
+import { type CatchUpRequest, lagHint, writesHint } from "../promotion/catch_up.ts";
 import {
   hasBuiltinSwitchover,
   isBuiltinSwitchover,
@@ -579,7 +579,7 @@ function planOf(
 function* checkCatchUp({ refusal, ...request }: PlannedPromotion): Steps<Refusal | undefined> {
   const { failure } = yield { kind: "check_catch_up", ...request };
   if (failure === undefined) return undefined;
-  return { ...(yield* fail(`${refusal}: ${failure}`)), detail: FORCE_SWITCHOVER_HINT };
+  return { ...(yield* fail(`${refusal}: ${failure}`)), detail: lagHint(request.to) };
 }
 
 /** Clients committed until the primary was detached. It is restored unless the target has those commits. */
@@ -592,7 +592,7 @@ function* completeCatchUp({ refusal, ...request }: PlannedPromotion): Steps<Refu
   yield { kind: "record" };
   yield* finishTransition(from);
   const why = `${refusal}: ${failure}; node ${from} is still the primary`;
-  return { ...(yield* fail(why)), detail: FORCE_SWITCHOVER_HINT };
+  return { ...(yield* fail(why)), detail: writesHint(request.to) };
 }
 
 function* forcePromotion(

@@ -11,6 +11,7 @@ import {
   isIdleBetween,
   lagMessage,
   type PrimarySample,
+  writesMessage,
 } from "../../../core/failover/promotion/catch_up.ts";
 import type { SwitchoverNodes } from "../../../core/failover/promotion/switchover.ts";
 import { parseLsn } from "../../../core/failover/servers/lsn.ts";
@@ -64,7 +65,7 @@ export class CatchUp {
         await idle;
         if (isIdleBetween(first, await this.#on(from, samplePrimary))) return;
       } while (performance.now() < deadline - LAST_ROUND_MS);
-      throw new Error(`node ${from} still receives writes that do not pass through this pgpool`);
+      throw new Error(writesMessage(from, await this.#on(from, queryWriters)));
     });
   }
 
@@ -92,7 +93,7 @@ export class CatchUp {
     throw new Error(lagMessage(nodes, sample.lsn - replayed, CATCH_UP_TIMEOUT_MS));
   }
 
-  /** A statement keeps running after pgpool closes its connection. On failure it must end by itself. */
+  /** Ends the transactions of direct clients, if permitted. Each pgpool cancels its own statements. */
   async #terminateWriters(node: NodeId): Promise<void> {
     const login = promotionLogin(this.#deps.config());
     const limit = { timeoutMs: QUERY_TIMEOUT_MS, signal: this.#signal };
@@ -151,6 +152,16 @@ async function queryReplayLsn(backend: Backend): Promise<bigint | undefined> {
 /** A prepared transaction has no process, and is replicated. */
 const hasWritersSql = `EXISTS (SELECT FROM pg_catalog.pg_locks
   WHERE locktype = 'transactionid' AND granted AND pid <> pg_catalog.pg_backend_pid())`;
+
+/** Uses only the columns that every user can read. */
+async function queryWriters(backend: Backend): Promise<readonly string[]> {
+  const sql = `SELECT pid, usename, application_name FROM pg_catalog.pg_stat_activity
+    WHERE backend_xid IS NOT NULL ORDER BY pid LIMIT 5`;
+  return (await queryRows(backend, sql)).map(
+    ([pid, user = "", application = ""]) =>
+      `process ${pid} (user "${user}", application "${application}")`,
+  );
+}
 
 /** The statements must run in this order. The flush position would miss asynchronous commits. */
 async function sampleWith(backend: Backend, nextXidSql: string): Promise<PrimarySample> {

@@ -15,6 +15,7 @@ import {
   eventually,
   type Pgpool,
   type Postgres,
+  RawClient,
   superuser,
   testNeeding,
 } from "../harness/harness.ts";
@@ -30,8 +31,13 @@ type Fixture = {
 };
 
 /** failover_command promotes %m when it replaces the primary. */
-function clusterTest(name: string, body: (fixture: Fixture) => Promise<void>) {
-  const config = { sr_check_user: superuser, search_primary_node_timeout: 1 };
+function clusterTest(
+  name: string,
+  body: (fixture: Fixture) => Promise<void>,
+  overrides = {},
+  user = superuser,
+) {
+  const config = { sr_check_user: superuser, search_primary_node_timeout: 1, ...overrides };
   test(
     name,
     () =>
@@ -40,7 +46,8 @@ function clusterTest(name: string, body: (fixture: Fixture) => Promise<void>) {
         const psql = `${nodes[0]?.program("psql")} -h 127.0.0.1 -p $4 -U ${superuser} postgres`;
         const promote = `[ $1 != $2 ] || [ -e ${offFile} ] || ${psql} -c 'SELECT pg_promote()'`;
         const { path, calls } = script(scope, "failover", promote);
-        pgpool.reload({ failover_command: `${path} %d %P %m %r` });
+        await nodes[0]?.sql("CREATE ROLE unprivileged LOGIN");
+        pgpool.reload({ failover_command: `${path} %d %P %m %r`, sr_check_user: user });
         await eventually(
           () => pgpool.pcp(["promote_node", "-s", "--dry-run", "1"]),
           ({ code }) => code === 0,
@@ -104,6 +111,51 @@ clusterTest("commits after the check survive, or nothing is promoted", async (fi
   }
   await expectAllAcked(load, nodes[2]);
 });
+
+/** Survives the first cancel request that arrives during its sleep. */
+const BATCH_JOB = `DO $$ DECLARE canceled boolean := false; BEGIN LOOP
+  INSERT INTO acked VALUES (1); COMMIT;
+  BEGIN PERFORM pg_sleep(0.05);
+  EXCEPTION WHEN query_canceled THEN IF canceled THEN RAISE; END IF; canceled := true; END;
+END LOOP; END $$`;
+const LONG_WRITE =
+  "WITH new AS (INSERT INTO acked VALUES (2) RETURNING id) SELECT pg_sleep(600) FROM new";
+
+for (const overrides of [{ pool_mode: "session" }, { pool_mode: "transaction", workers: 2 }]) {
+  clusterTest(
+    `${overrides.pool_mode} pooling: a switchover cancels its clients' statements without privileges`,
+    async ({ pgpool, nodes: [primary] }) => {
+      const login = { user: superuser, database: "test" };
+      const jobs = "SELECT FROM pg_stat_activity WHERE wait_event = 'PgSleep'";
+      const untilJobs = (count: number) =>
+        eventually(
+          () => primary.sql(jobs),
+          ({ length }) => length === count,
+        );
+
+      const direct = await RawClient.login({ path: primary.socketPath }, login);
+      await direct.rows("BEGIN; INSERT INTO acked VALUES (0)");
+      expect((await pcp(pgpool, "promote_node", "1", "-s")).stderr).toMatch(
+        /writes from process \d+ \(user "\w+", .*stop direct clients/s,
+      );
+      await direct.terminate();
+
+      const clients = [];
+      for (const sql of [LONG_WRITE, LONG_WRITE, BATCH_JOB]) {
+        const client = await RawClient.login(pgpool.tcp, login);
+        client.query(sql).catch(() => {});
+        clients.push(client);
+      }
+      await untilJobs(3);
+      clients[0]?.destroy();
+      expect(await pcp(pgpool, "promote_node", "1", "-s")).toMatchObject({ code: 0, stderr: "" });
+      await untilJobs(0);
+      for (const client of clients) client.destroy();
+    },
+    overrides,
+    "unprivileged",
+  );
+}
 
 clusterTest("without a primary, a forced promotion runs the script", async (fixture) => {
   const { pgpool, nodes, calls, offFile } = fixture;
