@@ -729,7 +729,7 @@ export class ControlPlane implements ClusterControl, EngineControl {
     const { warnings = [] } = checked;
     for (const warning of warnings)
       this.#options.log.write("WARNING", `switchover to node ${node}: ${warning}`);
-    const result = await this.#switchOver(node, options.gracefully);
+    const result = await this.#switchOver(node, options);
     if (result.kind === "done") return checked;
     if (warnings.length === 0) return result;
     // A switchover that fails after the restart has side effects too.
@@ -737,9 +737,12 @@ export class ControlPlane implements ClusterControl, EngineControl {
     return { ...result, detail: result.detail === undefined ? hint : `${result.detail} ${hint}` };
   }
 
-  async #switchOver(node: NodeId, gracefully: boolean): Promise<AdminResult> {
+  async #switchOver(
+    node: NodeId,
+    { gracefully, force = false }: PromoteOptions,
+  ): Promise<AdminResult> {
     const isBuiltin = isBuiltinSwitchover(node, this.state, this.#config);
-    const executed = await this.#runAdminCommand({ kind: "switchover", node }, gracefully);
+    const executed = await this.#runAdminCommand({ kind: "switchover", node, force }, gracefully);
     const result = executed.kind === "done" ? await this.#confirmSwitchover(node) : executed;
     return result.kind === "done" && isBuiltin ? await this.#confirmCommits(node) : result;
   }

@@ -378,6 +378,7 @@ export class Failover {
     const { controller, log } = this.#ports;
     let primary: NodeId | undefined;
     let failure: string | undefined;
+    let hint: string | undefined;
     switch (effect.kind) {
       case "log":
         log.write(effect.severity, effect.message, { detail: effect.detail });
@@ -398,7 +399,7 @@ export class Failover {
         failure = await this.#ports.switchover.prepare(effect);
         break;
       case "execute_switchover":
-        ({ primary, failure } = await this.#ports.switchover.execute(effect));
+        ({ primary, failure, hint } = await this.#ports.switchover.execute(effect));
         break;
       case "resume_switchover":
         await this.#resumeSwitchover();
@@ -434,7 +435,7 @@ export class Failover {
         this.#follow(effect.runs);
         break;
     }
-    return { state: controller.state, primary, failure };
+    return { state: controller.state, primary, failure, hint };
   }
 
   // ---------------------------------------------------------------- primary search

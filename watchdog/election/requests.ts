@@ -52,7 +52,8 @@ export function callOf(request: FailoverRequest, details: RequestDetails): Call 
       return { name: "PROMOTE_BACKEND_REQUEST", flags, nodes: [request.node] };
     case "switchover": {
       // The request names the new primary, with a flag for the switchover.
-      const switchoverFlags = flags | REQUEST_FLAGS.switchover | REQUEST_FLAGS.promote;
+      const force = request.force ? REQUEST_FLAGS.force : 0;
+      const switchoverFlags = flags | REQUEST_FLAGS.switchover | REQUEST_FLAGS.promote | force;
       return { name: "DEGENERATE_BACKEND_REQUEST", flags: switchoverFlags, nodes: [request.node] };
     }
     case "force":
@@ -87,7 +88,8 @@ export function requestsOf(
   switch (name) {
     case "DEGENERATE_BACKEND_REQUEST": {
       if ((flags & REQUEST_FLAGS.promote) !== 0) {
-        return ids.map((node) => ({ kind: "switchover", node }));
+        const force = (flags & REQUEST_FLAGS.force) !== 0;
+        return ids.map((node) => ({ kind: "switchover", node, ...(force && { force }) }));
       }
       const byOperator = (flags & REQUEST_FLAGS.confirmed) !== 0;
       const why = byOperator

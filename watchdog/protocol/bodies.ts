@@ -187,6 +187,8 @@ export const REQUEST_FLAGS = {
   promote: 16,
   /** An operator is waiting for the result. Pgpool-II and earlier releases ignore it. */
   operator: 64,
+  /** A switchover may empty unlogged tables. Pgpool-II and earlier releases ignore it. */
+  force: 128,
 } as const;
 
 /** FAILOVER FUNCTION and ONLINE RECOVERY. */

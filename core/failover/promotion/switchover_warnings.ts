@@ -17,7 +17,12 @@ export type FutureStandby = {
 export type QueryFailure = { readonly error: string };
 
 export type UnloggedTables = { readonly database: string } & (
-  | { readonly tables: readonly string[]; readonly sequences?: readonly string[] }
+  | {
+      readonly tables: readonly string[];
+      readonly sequences?: readonly string[];
+      /** Including empty ones. */
+      readonly hasUnloggedTables?: boolean;
+    }
   | QueryFailure
 );
 
@@ -55,8 +60,8 @@ export function standbyWarning(
   return why && `node ${node} cannot replicate from node ${target.node}: ${why}`;
 }
 
-export const UNLOGGED_LOSS_HINT =
-  'To accept the loss, run "pgpool pcp promote_node --switchover --force". Otherwise make them logged.';
+export const unloggedHint = (to: NodeId): string =>
+  `Run ALTER TABLE or ALTER SEQUENCE ... SET LOGGED on them, or truncate the tables. To accept the loss, run "pgpool pcp promote_node --switchover --force -n ${to}".`;
 
 /** The data that a switchover is known to destroy. */
 export function unloggedLosses(unlogged: SwitchoverObservations["unlogged"]): readonly string[] {

@@ -74,7 +74,7 @@ export type FailoverEffect =
   /** Holds new transactions on the node until the transition ends, and waits for the open ones. */
   | { readonly kind: "drain"; readonly node: NodeId; readonly timeoutMs: number }
   /** The steps of a built-in switchover before clients are held. May return a `failure`. */
-  | ({ readonly kind: "prepare_switchover" } & SwitchoverNodes)
+  | ({ readonly kind: "prepare_switchover"; readonly force: boolean } & SwitchoverNodes)
   /** Swaps the servers' roles or rolls back. Returns the `primary`, and any `failure`. */
   | ({ readonly kind: "execute_switchover" } & SwitchoverNodes)
   /** Completes an interrupted switchover, if there is one. */
@@ -119,6 +119,8 @@ export type EffectResult = {
   /** The result of find_primary, find_successor, ask_former and choose_candidate. */
   readonly primary: NodeId | undefined;
   readonly failure?: string | undefined;
+  /** How to proceed after the `failure`. */
+  readonly hint?: string | undefined;
 };
 
 type Refusal = { readonly why: string; readonly detail?: string };
@@ -153,7 +155,8 @@ export function* executeTransition(
         return "nothing_to_do";
       const [from, to] = [state.primary, request.node];
       if (from === undefined) return "nothing_to_do";
-      if (isBuiltinSwitchover(to, state, rules)) return yield* switchover({ from, to }, rules);
+      if (isBuiltinSwitchover(to, state, rules))
+        return yield* switchover({ from, to }, request.force === true, rules);
       const isStreaming = state.mode === "streaming_replication";
       return yield* degenerate({
         nodes: [from],
@@ -627,8 +630,12 @@ const detachForSwitchover = (primary: NodeId): FailoverEffect => ({
   ongoing: { is: "failover" },
 });
 
-function* switchover({ from, to }: SwitchoverNodes, rules: FailoverRules): Steps<Outcome> {
-  const { failure: refusal } = yield { kind: "prepare_switchover", from, to };
+function* switchover(
+  { from, to }: SwitchoverNodes,
+  force: boolean,
+  rules: FailoverRules,
+): Steps<Outcome> {
+  const { failure: refusal } = yield { kind: "prepare_switchover", from, to, force };
   if (refusal !== undefined) return yield* fail(`cannot switch over to node ${to}: ${refusal}`);
   yield log(`=== Starting switchover from node ${from} to node ${to} ===`);
   yield { kind: "drain", node: from, timeoutMs: SWITCHOVER_DRAIN_MS };
@@ -650,9 +657,10 @@ function* switchover({ from, to }: SwitchoverNodes, rules: FailoverRules): Steps
     yield log(`=== Switchover done. node ${to} is the primary ===`);
     return "done";
   }
-  const { failure = "the promotion did not complete" } = result;
+  const { failure = "the promotion did not complete", hint } = result;
   const now = primary === undefined ? "there is no primary yet" : `node ${primary} is the primary`;
-  return yield* fail(`switchover to node ${to} failed: ${failure}; ${now}`);
+  const failed = yield* fail(`switchover to node ${to} failed: ${failure}; ${now}`);
+  return hint === undefined ? failed : { ...failed, detail: hint };
 }
 
 /**

@@ -27,8 +27,11 @@ export type FailoverRequest =
   | { readonly kind: "restore"; readonly node: NodeId }
   /** Changes the primary in pgpool's status only. The other nodes are made to follow it. */
   | { readonly kind: "promote"; readonly node: NodeId }
-  /** Replaces the primary with this node, by failover_command or the built-in switchover. */
-  | { readonly kind: "switchover"; readonly node: NodeId }
+  /**
+   * Replaces the primary with this node, by failover_command or the built-in switchover. `force` accepts
+   * the loss of unlogged data.
+   */
+  | { readonly kind: "switchover"; readonly node: NodeId; readonly force?: boolean }
   /** Runs failover_command to replace `former`, the current or the lost primary, even if commits are lost. */
   | { readonly kind: "force"; readonly node: NodeId; readonly former: NodeId }
   /** Syncs all node statuses from the watchdog leader and clears quarantines. */

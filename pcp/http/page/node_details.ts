@@ -107,8 +107,15 @@ function promotionOf(node: NodeSummary, overview: Overview): Confirmation | unde
       forced: {
         ...promote,
         title: `Force the promotion of node ${node_id}?`,
-        text: "It replaces the primary without catching up. Commits that it has not received are lost, also on the servers that follow it.",
-        acknowledgment,
+        ...(overview.promoter === "builtin"
+          ? {
+              text: "The switchover empties unlogged tables and resets unlogged sequences. Other data is not affected.",
+              acknowledgment: "I accept the loss of unlogged data.",
+            }
+          : {
+              text: "It replaces the primary without catching up. Commits that it has not received are lost, also on the servers that follow it.",
+              acknowledgment,
+            }),
         verb: "Force promotion",
         input: { ...input, switchover: true, force: true },
       },

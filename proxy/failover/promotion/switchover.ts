@@ -26,7 +26,7 @@ import {
   type SwitchoverObservations,
   standbyWarning,
   switchoverWarnings,
-  UNLOGGED_LOSS_HINT,
+  unloggedHint,
   unloggedLosses,
 } from "../../../core/failover/promotion/switchover_warnings.ts";
 import {
@@ -100,6 +100,8 @@ export class Switchover {
   readonly #ports: SwitchoverPorts;
   #cleanup = Promise.resolve();
   #lastWaitReason = "";
+  /** Set by `prepare`. Only these are checked again while clients wait. */
+  #unloggedDatabases: readonly string[] = [];
 
   constructor(ports: SwitchoverPorts) {
     this.#ports = ports;
@@ -117,7 +119,7 @@ export class Switchover {
       // A dry run continues, since it is also the preview of a forced switchover.
       if (losses.length > 0 && !force && !dryRun) {
         const why = `cannot switch over to node ${nodes.to}: ${losses.join("; ")}`;
-        return { kind: "refused", why, detail: UNLOGGED_LOSS_HINT };
+        return { kind: "refused", why, detail: unloggedHint(nodes.to) };
       }
       const checkpoint = (on: Backend) => queryRows(on, "CHECKPOINT", CHECKPOINT_TIMEOUT_MS);
       if (!dryRun) await this.#on(nodes.from, checkpoint, CHECKPOINT_TIMEOUT_MS);
@@ -131,10 +133,15 @@ export class Switchover {
   }
 
   /** The steps that do not affect clients. Returns the reason for a refusal, if any. */
-  async prepare({ from, to }: SwitchoverNodes): Promise<string | undefined> {
+  async prepare({
+    from,
+    to,
+    force,
+  }: SwitchoverNodes & { readonly force?: boolean }): Promise<string | undefined> {
     await this.#cleanup;
     return await failureOf(async () => {
       const { primary, target } = await this.#verify({ from, to });
+      this.#unloggedDatabases = force ? [] : await this.#findUnloggedDatabases(from);
       const journal = { id: randomInt(2 ** 47), from, to, timeline: primary.timeline };
       await this.#on(from, async (backend) => {
         const [[database] = []] = await queryRows(backend, "SELECT pg_catalog.current_database()");
@@ -151,9 +158,16 @@ export class Switchover {
 
   /** Swaps the roles, or rolls back. Requires `prepare`. */
   async execute(nodes: SwitchoverNodes) {
-    const failure = await failureOf(() => this.#handOver(nodes));
+    let failure: string | undefined;
+    let hint: string | undefined;
+    try {
+      await this.#handOver(nodes);
+    } catch (error) {
+      failure = explain(error);
+      if (error instanceof UnloggedDataLoss) hint = unloggedHint(nodes.to);
+    }
     const completion = await this.#complete([nodes.from, nodes.to]);
-    return { primary: completion?.primary, failure };
+    return { primary: completion?.primary, failure, hint };
   }
 
   /** Waits until the new primary can acknowledge commits. Returns the reason if it cannot. */
@@ -200,6 +214,23 @@ export class Switchover {
     const slots = await this.#observeSlots({ from, to }).catch(asFailure);
     const unlogged = await findUnloggedTables(deps, from, signal).catch(asFailure);
     return { primary, target, standbys, slots, unlogged };
+  }
+
+  async #findUnloggedDatabases(node: NodeId): Promise<readonly string[]> {
+    const { deps, signal } = this.#ports;
+    const found = await findUnloggedTables(deps, node, signal).catch(() => []);
+    return found.flatMap((each) =>
+      "tables" in each && each.hasUnloggedTables ? each.database : [],
+    );
+  }
+
+  /** A table that was empty in `check`, such as a queue, may have received rows since. */
+  async #verifyUnlogged(node: NodeId): Promise<void> {
+    const { deps, signal } = this.#ports;
+    const losses = unloggedLosses(
+      await findUnloggedTables(deps, node, signal, this.#unloggedDatabases),
+    );
+    if (losses.length > 0) throw new UnloggedDataLoss(losses.join("; "));
   }
 
   async #observeSlots({ from, to }: SwitchoverNodes): Promise<SwitchoverSlots> {
@@ -260,6 +291,7 @@ export class Switchover {
       await queryRows(primary, "CHECKPOINT");
       // Up to here, a rollback needs no promotion.
       await this.#awaitWalShipped(primary, target);
+      await this.#verifyUnlogged(from);
       this.#ports.log.write("LOG", `restarting node ${from} as a standby`);
       await demote(primary, journal);
       return journal;
@@ -465,6 +497,8 @@ export class Switchover {
     return true;
   }
 }
+
+class UnloggedDataLoss extends Error {}
 
 async function failureOf(run: () => Promise<void>): Promise<string | undefined> {
   try {

@@ -1,7 +1,8 @@
-/** Finds the unlogged tables that hold data, and the unlogged sequences, in every database of a server. */
+/** Finds the unlogged tables and sequences whose reset would lose data. */
 
 import type { NodeId } from "../../../core/base/state.ts";
 import type { UnloggedTables } from "../../../core/failover/promotion/switchover_warnings.ts";
+import { literal } from "../../../core/sql/syntax/quoting.ts";
 import type { Backend } from "../../server/backend.ts";
 import { queryRows } from "../../server/backend_query.ts";
 import { type ProbeDeps, ProbeTimeout, reasonOf, withBackend } from "../../server/connection.ts";
@@ -9,30 +10,42 @@ import { promotionLogin } from "./promotion_queries.ts";
 
 const DATABASE_TIMEOUT_MS = 10_000;
 const TOTAL_TIMEOUT_MS = 30_000;
+/** For all tables of a database. */
+const SCANS_TIMEOUT_MS = 5000;
+const LOCK_TIMEOUT_MS = 100;
 
 /** A connection limit of -2 marks a partly dropped database. */
 const DATABASES_SQL = `SELECT datname FROM pg_catalog.pg_database
   WHERE datname <> 'template0' AND datconnlimit <> -2 ORDER BY 1`;
 
+/** An empty file proves that a table has no rows, without a lock. */
+const TABLES_SQL = `SELECT oid::regclass::text, (pg_stat_file(pg_relation_filepath(oid), true)).size > 0
+  FROM pg_class WHERE relkind = 'r' AND relpersistence = 'u' ORDER BY 1`;
+
 /**
- * Uses the file size: a query on the table would wait for locks, and planning it can run its owner's
- * functions as the superuser.
+ * A reset is harmless if only unlogged tables use the sequence, because they are emptied too.
+ * Function bodies have no entries in pg_depend, so they are searched for the name.
  */
-const TABLES_SQL = `SELECT oid::regclass::text FROM pg_class
-  WHERE relkind = 'r' AND relpersistence = 'u'
-    AND (pg_stat_file(pg_relation_filepath(oid), true)).size > 0 ORDER BY 1`;
+const SEQUENCES_SQL = `WITH unlogged AS (SELECT oid FROM pg_class WHERE relkind = 'r' AND relpersistence = 'u')
+  SELECT oid::regclass::text FROM pg_class AS seq
+  WHERE relkind = 'S' AND relpersistence = 'u' AND (
+    NOT EXISTS (SELECT FROM pg_depend WHERE classid = 'pg_class'::regclass AND objid = seq.oid
+      AND refclassid = classid AND refobjid IN (TABLE unlogged))
+    OR EXISTS (SELECT FROM pg_depend WHERE refclassid = 'pg_class'::regclass AND refobjid = seq.oid
+      AND NOT (classid = 'pg_attrdef'::regclass
+        AND objid IN (SELECT oid FROM pg_attrdef WHERE adrelid IN (TABLE unlogged))))
+    OR EXISTS (SELECT FROM pg_proc WHERE pronamespace <> 'pg_catalog'::regnamespace
+      AND strpos(lower(prosrc), lower(seq.relname)) > 0)) ORDER BY 1`;
 
-/** The reset of an unlogged table's own sequence is harmless, because the table is emptied too. */
-const SEQUENCES_SQL = `SELECT oid::regclass::text FROM pg_class AS seq
-  WHERE relkind = 'S' AND relpersistence = 'u' AND NOT EXISTS (
-    SELECT FROM pg_depend JOIN pg_class AS owner ON owner.oid = refobjid
-    WHERE classid = 'pg_class'::regclass AND refclassid = classid AND objid = seq.oid
-      AND owner.relpersistence = 'u') ORDER BY 1`;
+/** Succeeds only without input. It exits after one byte, which ends the scan of a large table. */
+const EXPECT_NO_INPUT = literal("test $(head -c 1 | wc -c) -eq 0");
 
+/** Checks all databases, unless `databases` is given. */
 export async function findUnloggedTables(
   deps: ProbeDeps,
   node: NodeId,
   signal: AbortSignal,
+  databases?: readonly string[],
 ): Promise<readonly UnloggedTables[]> {
   const login = promotionLogin(deps.config());
   const limit = { timeoutMs: DATABASE_TIMEOUT_MS, signal };
@@ -41,10 +54,12 @@ export async function findUnloggedTables(
     if (performance.now() >= deadline) throw new ProbeTimeout(TOTAL_TIMEOUT_MS);
     return await withBackend(deps, node, { ...login, database }, limit, queryRelations);
   };
-  const rows = await withBackend(deps, node, login, limit, (on) => queryRows(on, DATABASES_SQL));
+  const listAll = async (on: Backend) =>
+    (await queryRows(on, DATABASES_SQL)).map(([name = ""]) => name);
+  const names = databases ?? (await withBackend(deps, node, login, limit, listAll));
   const found: UnloggedTables[] = [];
   // One at a time, to use only one of the server's connections.
-  for (const [database = ""] of rows) {
+  for (const database of names) {
     try {
       found.push({ database, ...(await query(database)) });
     } catch (error) {
@@ -57,6 +72,32 @@ export async function findUnloggedTables(
 async function queryRelations(backend: Backend) {
   // The owner of the database can set defaults for both.
   await queryRows(backend, "SET search_path = pg_catalog, pg_temp; SET ROLE NONE");
-  const names = async (sql: string) => (await queryRows(backend, sql)).map(([name = ""]) => name);
-  return { tables: await names(TABLES_SQL), sequences: await names(SEQUENCES_SQL) };
+  const all = await queryRows(backend, TABLES_SQL);
+  const sequences = (await queryRows(backend, SEQUENCES_SQL)).map(([name = ""]) => name);
+  const deadline = performance.now() + SCANS_TIMEOUT_MS;
+  const tables: string[] = [];
+  for (const [name = "", hasPages] of all) {
+    if (hasPages === "t" && !(await isEmpty(backend, name, deadline))) tables.push(name);
+  }
+  return { tables, sequences, hasUnloggedTables: all.length > 0 };
+}
+
+/**
+ * False if the table is locked or the deadline passes. Uses COPY because planning a query can run the
+ * table owner's functions as the superuser.
+ */
+async function isEmpty(backend: Backend, table: string, deadline: number): Promise<boolean> {
+  const remainingMs = Math.ceil(deadline - performance.now());
+  if (remainingMs <= 0) return false;
+  const settings = `SET client_encoding = 'UTF8'; SET lock_timeout = ${LOCK_TIMEOUT_MS};
+    SET statement_timeout = ${remainingMs}`;
+  const copy = `/* pgpool: fails unless the table is empty */ COPY ${table} TO PROGRAM ${EXPECT_NO_INPUT}`;
+  try {
+    await queryRows(backend, settings);
+    // After a timeout the deadline has passed, so the connection is not used again.
+    await queryRows(backend, copy, remainingMs + LOCK_TIMEOUT_MS);
+    return true;
+  } catch {
+    return false;
+  }
 }

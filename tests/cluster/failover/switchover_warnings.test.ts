@@ -97,6 +97,44 @@ pgTest("a dry run and the switchover list what is lost or stranded", async () =>
   });
 });
 
+pgTest("unlogged relations block a switchover only if data would be lost", async () => {
+  await using scope = new Scope();
+  const primary = await Postgres.create(scope, { hba });
+  const standby = await primary.createStandby();
+  await untilStreaming(standby);
+  await primary.sql(`CREATE UNLOGGED TABLE "Job's" (id serial); INSERT INTO "Job's" DEFAULT VALUES;
+    DELETE FROM "Job's"; CREATE UNLOGGED TABLE staging (id serial)`);
+  await withPgpool(scope, [primary, standby], config, async ({ pgpool }) => {
+    const switchOver = () => pcp(pgpool, "promote_node", "1", "-s");
+    const nextval = "nextval('staging_id_seq')";
+    for (const [kind, definition] of [
+      ["TABLE", "(LIKE staging INCLUDING ALL)"],
+      ["DOMAIN", `int DEFAULT ${nextval}`],
+      ["FUNCTION", `() RETURNS bigint LANGUAGE sql AS $$ SELECT ${nextval} $$`],
+    ]) {
+      await primary.sql(`CREATE ${kind} dependent ${definition}`);
+      expect(await switchOver()).toMatchObject({
+        code: 1,
+        stderr: expect.stringMatching(/"test" are reset: public.staging_id_seq\n.*SET LOGGED/s),
+      });
+      await primary.sql(`DROP ${kind} dependent`);
+    }
+
+    // This row is committed after the first check, while pgpool waits for open transactions.
+    const writer = await RawClient.login(pgpool.tcp, { user: superuser, database: "test" });
+    scope.defer(() => writer.destroy());
+    await writer.rows(`BEGIN; INSERT INTO "Job's" DEFAULT VALUES`);
+    const rolledBack = switchOver();
+    await pgpool.logged(/Starting switchover/);
+    await writer.rows("COMMIT");
+    expect((await rolledBack).stderr).toMatch(/lose their rows.*node 0 is the primary.*--force/s);
+    expect(await primary.sql(`DELETE FROM "Job's" RETURNING id`)).toHaveLength(1);
+
+    expect(await switchOver()).toMatchObject({ code: 0, stderr: "" });
+    expect(await standby.isInRecovery()).toBe(false);
+  });
+});
+
 pgTest("a detached standby keeps its slot on the old primary", async () => {
   await using scope = new Scope();
   const primary = await Postgres.create(scope, { hba });

@@ -33,6 +33,13 @@ describe("requests on the wire", () => {
     ["pcp_attach_node", { kind: "attach", node: one }, order, "FAILBACK_REQUEST", 4],
     ["pcp_promote_node", { kind: "promote", node: one }, order, "PROMOTE_BACKEND_REQUEST", 4],
     ["a switchover", { kind: "switchover", node: one }, order, "DEGENERATE_BACKEND_REQUEST", 21],
+    [
+      "a forced switchover",
+      { kind: "switchover", node: one, force: true },
+      order,
+      "DEGENERATE_BACKEND_REQUEST",
+      149,
+    ],
   ])("%s round-trips", (_, request, details, name, flags) => {
     const call = callOf(request, details);
     expect(call).toEqual({ name, flags, nodes: [1] } as never);
@@ -40,6 +47,7 @@ describe("requests on the wire", () => {
     const [back, ...more] = requestsOf(call.name, call.nodes, call.flags);
     expect(more).toEqual([]);
     expect(back?.kind).toBe(request.kind);
+    if (request.kind === "switchover") expect(back).toEqual(request);
     if (back?.kind === "detach") expect(back.byOperator).toBe(details.confirmed);
   });
 
