@@ -5,6 +5,7 @@
 
 import type { StopMode } from "../core/base/ports.ts";
 import { type BackendNode, type NodeId, nodeId, STATUS_NUMBERS } from "../core/base/state.ts";
+import { standbyRefusal } from "../core/failover/promotion/recorded_promotion.ts";
 import { PcpError } from "../core/pcp/frame.ts";
 import { encodeArray, encodeTexts } from "../core/pcp/reply.ts";
 import { type PcpRequest, replyTypeCode, requireInteger } from "../core/pcp/request.ts";
@@ -200,6 +201,13 @@ export async function requireRunning(services: PcpServices, id: number): Promise
   throw new PcpError(`cannot attach node ${node}: its server does not accept connections`, {
     detail: "Start the server and attach it again, or recover the node.",
   });
+}
+
+/** @throws PcpError if the server is in recovery */
+export async function requirePromoted(services: PcpServices, id: number): Promise<void> {
+  if ((await services.probe(promotable(services.view(), id))).serverRole !== "standby") return;
+  const { why, detail } = standbyRefusal(id);
+  throw new PcpError(why, { detail });
 }
 
 function promotable(view: AdminView, id: number): NodeId {

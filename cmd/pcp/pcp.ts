@@ -4,6 +4,7 @@
  */
 
 import { compatibleVersion } from "../../core/base/version.ts";
+import { standbyRefusal } from "../../core/failover/promotion/recorded_promotion.ts";
 import {
   healthCheckJson,
   type Json,
@@ -17,10 +18,10 @@ import {
 } from "../../core/pcp/json.ts";
 import { findMissingEffect } from "../../core/pcp/node_commands.ts";
 import type { PcpReply } from "../../core/pcp/reply.ts";
-import type { OutputOptions } from "../../core/pcp/reply_records.ts";
+import { nodesOf, type OutputOptions } from "../../core/pcp/reply_records.ts";
 import { integerOf, type PcpRequest, type PcpScope } from "../../core/pcp/request.ts";
 import { commandText } from "../../core/reports/console/command.ts";
-import { PcpFailure } from "../../pcp/client.ts";
+import { type PcpClient, PcpFailure } from "../../pcp/client.ts";
 import type { consoleNames } from "../cli/classic_names.ts";
 import {
   type Command,
@@ -446,6 +447,7 @@ async function execute(
     const client = await connectPcp(args, deps, { warn, trace });
     loggedIn = true;
     try {
+      if (!call.isClassic) await requirePromoted(client, request);
       const pending = client.request(request);
       const response =
         program.showsProgress && !args.json
@@ -472,8 +474,23 @@ function requireEffect({ texts }: PcpReply): void {
   if (message === undefined) return;
   const detail =
     'See "pgpool pcp status" and the pgpool log. A request that is queued behind a failover or recovery still runs later.';
-  throw new PcpFailure(message, { severity: "ERROR", sqlstate: "XX000", message, detail });
+  throw refusal(message, detail);
 }
+
+/** @throws PcpFailure if the request would record a standby as the primary, which only pcp_promote_node may */
+async function requirePromoted(client: PcpClient, request: PcpRequest): Promise<void> {
+  if (request.kind !== "promote_node" || request.switchover || request.force) return;
+  const { argument } = request;
+  // The request itself reports an invalid node.
+  const info = client.request({ kind: "node_info", argument });
+  const [node] = await info.then(nodesOf, () => []);
+  if (node?.pgRole !== "standby") return;
+  const { why, detail } = standbyRefusal(Number(argument));
+  throw refusal(why, detail);
+}
+
+const refusal = (message: string, detail: string): PcpFailure =>
+  new PcpFailure(message, { severity: "ERROR", sqlstate: "XX000", message, detail });
 
 /** Only these refusals need Pgpool-II's exit code 0. A script must not continue after a failed reload. */
 const mayBeRefusedByPgpool2 = ({ kind }: PcpRequest): boolean =>

@@ -19,7 +19,12 @@ import {
 } from "../../core/pcp/json.ts";
 import { type PcpReply, ReplyReader } from "../../core/pcp/reply.ts";
 import { statementReport, statementsQuery } from "../../core/reports/view/statement_report.ts";
-import { executePcpCommand, type PcpCommand, requireRunning } from "../commands.ts";
+import {
+  executePcpCommand,
+  type PcpCommand,
+  requirePromoted,
+  requireRunning,
+} from "../commands.ts";
 import type { PcpServices } from "../services.ts";
 import { requireExpected } from "./expected_node.ts";
 import { overviewOf, sessionsOf } from "./overview.ts";
@@ -142,6 +147,8 @@ async function handlePost(
       target.expected,
       name === "detach_node",
     );
+  if (command.kind === "promote_node" && !command.switchover && !command.force)
+    await requirePromoted(services, Number(command.argument));
   if (name === "promote_node") {
     const response = await responseTo(command, services);
     return json(promotionJson(response, command.kind === "switchover_dry_run"));

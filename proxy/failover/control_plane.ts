@@ -26,6 +26,7 @@ import type { PrimaryChange } from "../../core/failover/primary/primary_change.t
 import { serverOf } from "../../core/failover/primary/primary_record.ts";
 import { lagHint } from "../../core/failover/promotion/catch_up.ts";
 import { promoterOf, promotesInternally } from "../../core/failover/promotion/promotion_limits.ts";
+import { standbyRefusal } from "../../core/failover/promotion/recorded_promotion.ts";
 import {
   hasBuiltinSwitchover,
   isBuiltinSwitchover,
@@ -722,8 +723,7 @@ export class ControlPlane implements ClusterControl, EngineControl {
       this.state.primary !== undefined && isBuiltinSwitchover(node, this.state, this.#config);
     // Forcing a built-in switchover only accepts the loss of unlogged data.
     if (force && !(switchover && isBuiltin)) return await this.#forcePromotion(node, switchover);
-    if (!switchover)
-      return await this.#runAdminCommand({ kind: "promote", node }, options.gracefully);
+    if (!switchover) return await this.#recordPromotion(node, options.gracefully);
     const checked = await this.#checkSwitchover(node, { dryRun: false, force });
     if (checked.kind === "refused") return checked;
     const { warnings = [] } = checked;
@@ -735,6 +735,27 @@ export class ControlPlane implements ClusterControl, EngineControl {
     // A switchover that fails after the restart has side effects too.
     const hint = "The log of this pgpool has warnings about this switchover.";
     return { ...result, detail: result.detail === undefined ? hint : `${result.detail} ${hint}` };
+  }
+
+  /** Pgpool-II records any node, as a script may promote it later. With built-in promotion, nothing would. */
+  async #recordPromotion(node: NodeId, gracefully: boolean): Promise<AdminResult> {
+    const request = { kind: "promote", node } as const;
+    if (hasBuiltinSwitchover(this.state, this.#config)) {
+      const why = this.#failover.refusalOf(request);
+      if (why !== undefined) return { kind: "refused", why };
+      const role = await this.#streaming.roleOf(node);
+      if (role === "standby" || role === "streaming")
+        return { kind: "refused", ...standbyRefusal(node) };
+      if (role !== "primary") {
+        const why = `cannot record node ${node} as the primary: could not query its server`;
+        return {
+          kind: "refused",
+          why,
+          detail: "Check that it is running and that sr_check_user can log in.",
+        };
+      }
+    }
+    return await this.#runAdminCommand(request, gracefully);
   }
 
   async #switchOver(

@@ -45,7 +45,7 @@ describe.each([
           await pgpool.sql("CREATE TABLE acked (id int)");
           const writer = await RawClient.login(pgpool.tcp, login);
           for (const sql of ["BEGIN", "INSERT INTO acked VALUES (0)"]) await writer.rows(sql);
-          const order = pcp(pgpool, "promote_node", "1", "-g");
+          const order = pcp(pgpool, "pcp_promote_node", "1", "-g");
           // A new client would wait for the next primary.
           await eventually(
             () => writer.rows("SHOW pool_nodes"),
@@ -104,7 +104,7 @@ for (const [variant, overtake] of Object.entries(variants))
       async (testCluster) => {
         const writer = await RawClient.login(testCluster.pgpool.tcp, login);
         await writer.rows("BEGIN; SELECT 1");
-        const order = pcp(testCluster.pgpool, "promote_node", "1", "-g", "-s");
+        const order = pcp(testCluster.pgpool, "pcp_promote_node", "1", "-g", "-s");
         await eventually(
           () => writer.rows("SHOW pool_nodes"),
           ([{ status } = {}]) => status === "down",

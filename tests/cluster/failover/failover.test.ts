@@ -472,7 +472,9 @@ describe("admin commands", () => {
     "promote a standby while the primary is up, leaving the others to follow",
     async () => {
       await withTestCluster(1, {}, async ({ pgpool }) => {
-        expect(await pcp(pgpool, "promote_node", "1")).toMatchObject({ code: 0 });
+        const refusal = { code: 1, stderr: expect.stringMatching(/in recovery.*--switchover/s) };
+        expect(await pcp(pgpool, "promote_node", "1")).toMatchObject(refusal);
+        expect(await pcp(pgpool, "pcp_promote_node", "1")).toMatchObject({ code: 0, stderr: "" });
         expect(await statuses(pgpool)).toBe("down up");
         expect(pgpool.status()).toBe("down\nup\n");
         await pgpool.logged(/=== Promotion done. promoted host 127.0.0.1\(\d+\) ===/);
@@ -480,6 +482,21 @@ describe("admin commands", () => {
         expect(stderr).toContain("is not valid for failover");
       });
     },
+    60_000,
+  );
+
+  pgTest(
+    "with built-in promotion, only a promoted server is recorded as the primary",
+    () =>
+      withTestCluster(1, { failover_method: "promote" }, async ({ pgpool, nodes }) => {
+        const record = () => pcp(pgpool, "pcp_promote_node", "1");
+        expect((await record()).stderr).toContain("its server is in recovery");
+        expect(await statuses(pgpool)).toBe("up up");
+        await nodes[1]?.promote();
+        // pgpool may notice the promotion first, and then refuses it as already done.
+        expect((await record()).stderr).not.toContain("cannot record");
+        await untilStatuses(pgpool, "down up");
+      }),
     60_000,
   );
 });

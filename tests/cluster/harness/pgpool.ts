@@ -3,7 +3,7 @@
  * configuration from an object.
  */
 import type { ChildProcess } from "node:child_process";
-import { existsSync, readFileSync, writeFileSync } from "node:fs";
+import { existsSync, readFileSync, symlinkSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import {
   type CommandResult,
@@ -385,7 +385,13 @@ export class Pgpool {
     const where = ["-h", this.host, "-p", String(this.pcpPort), "-U", user];
     const env = { PCPPASSFILE: passFile };
     const { path } = ourBinary() ?? this.program;
-    return runCommand([path, "pcp", ...words, ...where], { env, ...(onStart && { onStart }) });
+    const options = { env, ...(onStart && { onStart }) };
+    const [name = "", ...args] = words;
+    if (!name.startsWith("pcp_")) return runCommand([path, "pcp", ...words, ...where], options);
+    // The classic programs differ by the name of the executable.
+    const link = join(this.dir, name);
+    if (!existsSync(link)) symlinkSync(path, link);
+    return runCommand([link, ...args, ...where], options);
   }
 
   /**

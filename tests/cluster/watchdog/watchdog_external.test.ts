@@ -94,12 +94,12 @@ claim(
       cluster.pgpool(id).logged(new RegExp(`follow primary looking\\[${operation}\\]`));
     writeFileSync(gate, "");
     try {
-      await order(one, "promote_node", "-n", "1");
+      await order(one, "pcp_promote_node", "-n", "1");
       await eventually(() => follow.calls(), Boolean, { what: "the command to begin" });
       for (const id of [one, other]) await observed(id, "acquire");
       await order(other, "attach_node", "-n", "2");
       await untilStatuses(cluster.pgpool(leader), "down up up");
-      await order(other, "promote_node", "-n", "2");
+      await order(other, "pcp_promote_node", "-n", "2");
       await untilStatuses(cluster.pgpool(one), "down down up");
       // Who comes meanwhile holds off too.
       expect(await cluster.pgpool(one).stop()).toBe("exit 0");

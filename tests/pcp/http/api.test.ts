@@ -76,6 +76,16 @@ test("an action runs with its validated input", async () => {
   ]);
 });
 
+test("a standby is not recorded as the primary", async () => {
+  const fixture = new Fixture({
+    services: { probe: async () => ({ pgStatus: "up", serverRole: "standby" }) },
+  });
+  const response = await postTo(fixture)("promote_node", { node_id: 1 });
+  expect(await response.json()).toMatchObject({
+    error: { message: expect.stringContaining("its server is in recovery") },
+  });
+});
+
 test("a switchover and its dry run return their warnings", async () => {
   const warnings = ["first", "second ".repeat(100)];
   const dryRuns: boolean[] = [];
