@@ -61,7 +61,7 @@ export function standbyWarning(
 }
 
 export const unloggedHint = (to: NodeId): string =>
-  `Run ALTER TABLE or ALTER SEQUENCE ... SET LOGGED on them, or truncate the tables. To accept the loss, run "pgpool pcp promote_node --switchover --force -n ${to}".`;
+  `Make them logged with ALTER TABLE ... SET LOGGED or ALTER SEQUENCE ... SET LOGGED. To accept the loss, run "pgpool pcp promote_node --switchover --force -n ${to}".`;
 
 /** The data that a switchover is known to destroy. */
 export function unloggedLosses(unlogged: SwitchoverObservations["unlogged"]): readonly string[] {

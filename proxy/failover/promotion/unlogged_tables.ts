@@ -23,7 +23,7 @@ const TABLES_SQL = `SELECT oid::regclass::text, (pg_stat_file(pg_relation_filepa
   FROM pg_class WHERE relkind = 'r' AND relpersistence = 'u' ORDER BY 1`;
 
 /**
- * A reset is harmless if only unlogged tables use the sequence, because they are emptied too.
+ * A reset is harmless if every table that uses the sequence is empty afterwards.
  * Function bodies have no entries in pg_depend, so they are searched for the name.
  */
 const SEQUENCES_SQL = `WITH unlogged AS (SELECT oid FROM pg_class WHERE relkind = 'r' AND relpersistence = 'u')
@@ -33,7 +33,8 @@ const SEQUENCES_SQL = `WITH unlogged AS (SELECT oid FROM pg_class WHERE relkind 
       AND refclassid = classid AND refobjid IN (TABLE unlogged))
     OR EXISTS (SELECT FROM pg_depend WHERE refclassid = 'pg_class'::regclass AND refobjid = seq.oid
       AND NOT (classid = 'pg_attrdef'::regclass
-        AND objid IN (SELECT oid FROM pg_attrdef WHERE adrelid IN (TABLE unlogged))))
+        AND EXISTS (SELECT FROM pg_attrdef WHERE oid = objid AND (adrelid IN (TABLE unlogged)
+          OR (pg_stat_file(pg_relation_filepath(adrelid), true)).size = 0))))
     OR EXISTS (SELECT FROM pg_proc WHERE pronamespace <> 'pg_catalog'::regnamespace
       AND strpos(lower(prosrc), lower(seq.relname)) > 0)) ORDER BY 1`;
 

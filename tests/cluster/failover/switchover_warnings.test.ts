@@ -103,12 +103,13 @@ pgTest("unlogged relations block a switchover only if data would be lost", async
   const standby = await primary.createStandby();
   await untilStreaming(standby);
   await primary.sql(`CREATE UNLOGGED TABLE "Job's" (id serial); INSERT INTO "Job's" DEFAULT VALUES;
-    DELETE FROM "Job's"; CREATE UNLOGGED TABLE staging (id serial)`);
+    DELETE FROM "Job's"; CREATE UNLOGGED TABLE staging (id serial);
+    CREATE TABLE unused (LIKE staging INCLUDING ALL)`);
   await withPgpool(scope, [primary, standby], config, async ({ pgpool }) => {
     const switchOver = () => pcp(pgpool, "promote_node", "1", "-s");
     const nextval = "nextval('staging_id_seq')";
     for (const [kind, definition] of [
-      ["TABLE", "(LIKE staging INCLUDING ALL)"],
+      ["TABLE", "(LIKE staging INCLUDING ALL); INSERT INTO dependent DEFAULT VALUES"],
       ["DOMAIN", `int DEFAULT ${nextval}`],
       ["FUNCTION", `() RETURNS bigint LANGUAGE sql AS $$ SELECT ${nextval} $$`],
     ]) {

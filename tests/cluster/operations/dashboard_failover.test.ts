@@ -192,7 +192,7 @@ browserTest("Recover shows its progress, offers no Cancel, and attaches the node
 
 const builtIn = { failover_method: "promote", failover_command: "", auto_promote: false };
 
-browserTest("Promote switches over", async () => {
+browserTest("Promote switches over, and empties unlogged tables only by force", async () => {
   const browser = await openDashboard();
   pgpool.reload(builtIn);
   await eventually(
@@ -200,7 +200,13 @@ browserTest("Promote switches over", async () => {
     ({ code, stdout, stderr }) => code === 0 && !`${stdout}${stderr}`.includes("were not checked"),
     { deadlineMs: 30_000, what: "a dry run of the built-in switchover" },
   );
+  await first.sql("CREATE UNLOGGED TABLE cart AS SELECT 1");
   await openAction(browser, 1, "Promote");
+  await browser.click("dialog .main:enabled");
+  await browser.untilText("dialog .alert", "SET LOGGED");
+  await browser.click("dialog button", "Force…");
+  expect(await browser.text("dialog .acknowledgment")).toContain("loss of unlogged data");
+  await browser.click("dialog .acknowledgment input");
   await confirm(browser);
   await browser.untilText("#summary", "primary: node 1");
   expect(await second.isInRecovery()).toBe(false);
