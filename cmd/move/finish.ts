@@ -32,6 +32,9 @@ export async function finish(job: Job): Promise<string> {
   }
   const sessions = clusters.flatMap((cluster) => cluster.sessions);
   try {
+    for (const cluster of clusters)
+      if (!cluster.isWritable)
+        for (const session of cluster.sessions) await session.commitLocally();
     for (const session of sessions) {
       const peer = sessions.find(
         (other) => other !== session && other.database === session.database,

@@ -144,6 +144,9 @@ export async function readCluster(session: Session): Promise<ClusterFacts> {
     inRecovery: inRecovery === "t",
     walLevel,
     synchronousStandbyNames,
+    synchronousStandbys: Number(
+      await session.value(countOf("pg_stat_replication WHERE sync_state IN ('sync', 'quorum')")),
+    ),
     roles: await session.column("SELECT rolname FROM pg_roles WHERE rolname !~ '^pg_'"),
     operator: await session.value("SELECT session_user"),
     availableExtensions: await session.column("SELECT name FROM pg_available_extensions"),

@@ -37,6 +37,11 @@ export const readBlockers = (query: Query, pid: string): Promise<Blocker[]> =>
         AND (w.locktype, w.database, w.relation) IS NOT DISTINCT FROM (l.locktype, l.database, l.relation))`,
   );
 
+export async function waitsForStandby(query: Query, pid: string): Promise<boolean> {
+  const [[event] = []] = await query(`SELECT wait_event FROM pg_stat_activity WHERE pid = ${pid}`);
+  return event === "SyncRep";
+}
+
 /** The transactions that write or run DDL. Autovacuum yields to a lock request, unless it prevents wraparound. */
 export const readWriters = (query: Query): Promise<Blocker[]> =>
   readHolders(

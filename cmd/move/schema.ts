@@ -149,12 +149,14 @@ export class SchemaCopier implements Disposable {
   }
 }
 
-const serverOption = ({ conninfo }: Endpoint, database?: string) => ({
-  server: {
-    option: "--dbname",
-    conninfo: database === undefined ? conninfo : new Map(conninfo).set("dbname", database),
-  },
-});
+/** The programs cannot report a wait for a synchronous standby. The commit of the fence waits instead. */
+function serverOption(endpoint: Endpoint, database?: string) {
+  const conninfo = new Map(endpoint.conninfo);
+  const options = conninfo.get("options") ?? process.env["PGOPTIONS"] ?? "";
+  conninfo.set("options", `${options} -c synchronous_commit=local`);
+  if (database !== undefined) conninfo.set("dbname", database);
+  return { server: { option: "--dbname", conninfo } };
+}
 
 function editLines(file: string, edit: (line: string) => string): void {
   writeFileSync(file, readFileSync(file, RAW).split("\n").map(edit).join("\n"), RAW);

@@ -7,7 +7,13 @@ import { literal } from "../../core/sql/syntax/quoting.ts";
 import { SqlClient, SqlError } from "../cli/sql_client.ts";
 import { tlsFromEnvironment } from "../cli/sql_tls.ts";
 import { MoveFailed } from "./errors.ts";
-import { type Blocker, readBlockers, readWriters, waitForTransactions } from "./locks.ts";
+import {
+  type Blocker,
+  readBlockers,
+  readWriters,
+  waitForTransactions,
+  waitsForStandby,
+} from "./locks.ts";
 
 /** Lets a superuser's session write to a fenced database. */
 export const BYPASS_SETTING = "pgpool_move.bypass";
@@ -34,6 +40,8 @@ const SETTINGS = {
 const LOCK_ERRORS = ["55P03", "40P01"];
 /** Well below lock_timeout, because the blockers are visible only during the wait. */
 const BLOCKER_POLL_MS = 300;
+/** A commit that waits for a synchronous standby is reported after about a second. */
+const STANDBY_NOTICE_POLLS = 3;
 
 const TLS_VARIABLES = {
   sslmode: "PGSSLMODE",
@@ -103,6 +111,11 @@ export class Session {
     throw new MoveFailed(`another "pgpool move" is running on the ${this.endpoint.side}`);
   }
 
+  /** Only for the unused cluster, whose synchronous standbys may have been stopped. */
+  async commitLocally(): Promise<void> {
+    await this.rows("SET synchronous_commit = local");
+  }
+
   /** A new session. The lock ensures that a statement of this one cannot commit later. */
   async reopen(signal: AbortSignal): Promise<Session> {
     this.close();
@@ -146,16 +159,23 @@ export class Session {
     return waitForTransactions((sql) => this.#query(sql), blockers, print);
   }
 
-  /** Opens a second connection, but only if the statement is slow. */
+  /** Also reports a wait for a synchronous standby. Connects only if the statement is slow. */
   async #watchBlockers(done: AbortSignal, report: (found: Blocker[]) => void): Promise<void> {
     await delay(BLOCKER_POLL_MS, undefined, { signal: done });
     if (this.#pid === "") return;
     const client = await connect(this.endpoint, this.database);
     try {
       await client.query("SET search_path = pg_catalog");
+      const query = (sql: string) => textRows(client, sql);
+      let standbyPolls = 0;
       while (!done.aborted) {
-        const found = await readBlockers((sql) => textRows(client, sql), this.#pid);
+        const found = await readBlockers(query, this.#pid);
         if (found.length > 0) report(found);
+        if ((await waitsForStandby(query, this.#pid)) && ++standbyPolls === STANDBY_NOTICE_POLLS) {
+          this.#print(
+            `waiting for a synchronous standby of the ${this.endpoint.side}; start it, or change synchronous_standby_names`,
+          );
+        }
         await delay(BLOCKER_POLL_MS, undefined, { signal: done });
       }
     } finally {

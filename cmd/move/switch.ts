@@ -121,9 +121,9 @@ class Switch {
     await this.#forEach(async (link) => {
       await unsubscribe(link.source);
       await unfence(link.source);
-      await unpublish(link.target);
     });
     this.#job.requireNone(switchProblems(this.#facts));
+    await this.#forEach((link) => unpublish(link.target));
     await this.#checkPgpool(source.serverId, target.serverId);
     const { timeoutSeconds } = this.#options;
     this.#begin("publishing the tables of the target");
@@ -218,6 +218,7 @@ class Switch {
   async #startReverseReplication(): Promise<void> {
     try {
       await this.#forEach(async ({ source }) => {
+        await source.commitLocally();
         await unpublish(source);
         await source.rows("ALTER SUBSCRIPTION pgpool_move ENABLE");
       });
@@ -236,7 +237,10 @@ class Switch {
       await unsubscribe(source);
     });
     await this.#resume();
-    await this.#inNewSessions("target", ROLLBACK_SECONDS, unpublish);
+    await this.#inNewSessions("target", ROLLBACK_SECONDS, async (target) => {
+      await target.commitLocally();
+      await unpublish(target);
+    });
     if (isWritable) await this.removeFence("source");
     return isWritable
       ? `The switch was canceled: the source has all rows and accepts writes. ${RUN_AGAIN}`

@@ -1,5 +1,6 @@
 /** Finds the reasons why a move would lose data or disturb production. Each is one line for the operator. */
 
+import { parseSyncNames } from "../failover/synchronous/synchronous.ts";
 import type {
   Capacity,
   ClusterFacts,
@@ -99,12 +100,17 @@ function clusterProblems(
     ].filter(({ lack }) => lack > 0),
     ({ parameter }) => parameter,
   );
+  const syncRule = cluster.inRecovery ? undefined : parseSyncNames(cluster.synchronousStandbyNames);
   return [
     ...when(cluster.inRecovery, `The ${side} is a standby. Specify the primary.`),
     ...when(cluster.walLevel !== "logical", `The ${side} needs wal_level = logical.`),
     ...when(
       cluster.synchronousStandbyNames.includes("*"),
       `On the ${side}, synchronous_standby_names contains *, so commits could wait for the subscriber instead of a standby. List the standbys by name.`,
+    ),
+    ...when(
+      typeof syncRule === "object" && cluster.synchronousStandbys < syncRule.count,
+      `On the ${side}, commits would wait for a synchronous standby that is not connected. Start it, or change synchronous_standby_names.`,
     ),
     ...[...lacks].map(
       ([parameter, found]) =>

@@ -64,6 +64,8 @@ export type ClusterFacts = {
   readonly inRecovery: boolean;
   readonly walLevel: string;
   readonly synchronousStandbyNames: string;
+  /** The number of connected standbys that can confirm a commit. */
+  readonly synchronousStandbys: number;
   readonly roles: readonly string[];
   /** The user of the URL. */
   readonly operator: string;

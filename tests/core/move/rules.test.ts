@@ -32,6 +32,7 @@ test("both clusters must be able to publish and to subscribe", () => {
   const cluster = (serverId: string, changes: Partial<ClusterFacts>): ClusterFacts => ({
     ...{ serverId, major: 18, inRecovery: false, walLevel: "logical", synchronousStandbyNames: "" },
     ...{
+      synchronousStandbys: 0,
       roles: [],
       operator: "postgres",
       availableExtensions: [],
