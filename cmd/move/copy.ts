@@ -8,13 +8,14 @@ import {
   switchProblems,
   tablesToMove,
 } from "../../core/move/checks.ts";
+import { unsharedObjects } from "../../core/move/differences.ts";
 import type { DatabasePair, MoveFacts } from "../../core/move/facts.ts";
 import { isWritable, phaseOf } from "../../core/move/phase.ts";
 import { MoveFailed, withHint } from "./errors.ts";
 import { fence } from "./fence.ts";
 import { OWN_SUBSCRIPTION } from "./inventory.ts";
 import type { Job, Link } from "./job.ts";
-import { publish, subscribe } from "./replication.ts";
+import { publish, recordUnshared, subscribe } from "./replication.ts";
 import { findDumpPrograms, SchemaCopier } from "./schema.ts";
 import type { Session } from "./session.ts";
 
@@ -39,7 +40,7 @@ export async function copy(job: Job, bindir: string | undefined): Promise<string
     facts = await job.readFacts();
     job.requireNone(copyProblems(facts));
     const links: Link[] = [];
-    for (const pair of facts.databases) links.push(await replicate(job, pair));
+    for (const pair of facts.databases) links.push(await replicate(job, facts, pair));
     for (const { target } of links) {
       job.options.print(`copying the rows of database "${target.database}"`);
       await waitForTables(target);
@@ -68,9 +69,11 @@ async function copySchemas(job: Job, facts: MoveFacts, bindir: string | undefine
   const databases = facts.databases.filter(({ target }) => needsSchema(target));
   if (!lacksRoles && databases.length === 0) return;
   using copier = new SchemaCopier(job, findDumpPrograms(bindir, facts));
-  if (lacksRoles) {
+  // Before the first copy, even existing roles lack their memberships and settings.
+  if (lacksRoles || databases.length === facts.databases.length) {
     print("copying the roles");
     await copier.withFallback(() => copier.copyRoles(facts.target.roles));
+    if (Math.min(facts.source.major, facts.target.major) >= 16) await copier.mergeMemberships();
   }
   for (const { name } of databases) {
     print(`copying the schema of database "${name}"`);
@@ -80,7 +83,7 @@ async function copySchemas(job: Job, facts: MoveFacts, bindir: string | undefine
   }
 }
 
-async function replicate(job: Job, pair: DatabasePair): Promise<Link> {
+async function replicate(job: Job, facts: MoveFacts, pair: DatabasePair): Promise<Link> {
   const link = await job.link(pair.name);
   const { source, target } = link;
   const tables = tablesToMove(pair.source);
@@ -95,6 +98,8 @@ async function replicate(job: Job, pair: DatabasePair): Promise<Link> {
     tables.filter(({ isPublished }) => !isPublished),
   );
   await (isSubscribed ? refresh() : subscribe(target, source, { copiesData: true, tables }));
+  if (pair.target?.unshared === undefined)
+    await recordUnshared(target, unsharedObjects(facts, pair));
   return link;
 }
 

@@ -8,6 +8,8 @@ import type {
   TableFacts,
 } from "../../core/move/facts.ts";
 import { quoteName } from "../../core/sql/syntax/quoting.ts";
+import { IN_THIS_DATABASE, OBJECT_NAME, userObjects } from "./catalog.ts";
+import { readObjectProperties, readRoleProperties } from "./properties.ts";
 import type { Session } from "./session.ts";
 
 /** `c` is a relation outside the system schemas, and `n` its schema. */
@@ -18,7 +20,6 @@ export const USER_RELATIONS = `pg_class c JOIN pg_namespace n ON n.oid = c.relna
 export const HAS_USER_DATA = `(EXISTS (SELECT FROM pg_extension WHERE c.oid = ANY (extconfig))
   OR NOT EXISTS (SELECT FROM pg_depend WHERE classid = c.tableoid AND objid = c.oid AND deptype = 'e'))`;
 
-export const IN_THIS_DATABASE = "(SELECT oid FROM pg_database WHERE datname = current_database())";
 export const OWN_PUBLICATION = "pg_publication WHERE pubname = 'pgpool_move'";
 export const OWN_SUBSCRIPTION = `pg_subscription WHERE subname = 'pgpool_move' AND subdbid = ${IN_THIS_DATABASE}`;
 
@@ -52,18 +53,7 @@ const TABLES_SQL = `SELECT n.nspname, c.relname, json_build_object(
     AND CASE c.relreplident WHEN 'i' THEN i.indisreplident ELSE i.indisprimary END
   WHERE c.relkind = 'r' AND ${HAS_USER_DATA} ORDER BY 1, 2`;
 
-/** Omits members of extensions, and objects that PostgreSQL creates for others, which vary by version. */
-const OBJECTS_SQL = `SELECT type || ' ' || replace(identity, '"', '') FROM (
-    SELECT tableoid, oid FROM pg_class c WHERE relkind IN ('p', 'v', 'm', 'S', 'f', 'i', 'I')
-      AND relpersistence <> 't' AND NOT EXISTS (SELECT FROM pg_index WHERE indexrelid = c.oid AND NOT indisvalid)
-    UNION ALL SELECT tableoid, oid FROM pg_proc
-    UNION ALL SELECT tableoid, oid FROM pg_policy
-    UNION ALL SELECT tableoid, oid FROM pg_trigger WHERE NOT tgisinternal AND tgname <> 'pgpool_move'
-    UNION ALL SELECT tableoid, oid FROM pg_constraint WHERE contype <> 'n' AND conparentid = 0
-  ) o (class, id), pg_identify_object(class, id, 0)
-  WHERE id >= 16384 AND identity !~ '(^| on )(pg_[^.]*|pgpool_move)[.]' AND NOT EXISTS (SELECT FROM pg_depend
-    WHERE classid = class AND objid = id AND objsubid = 0 AND deptype IN ('e', 'i', 'P'))
-  ORDER BY 1`;
+const OBJECTS_SQL = `SELECT ${OBJECT_NAME} FROM ${userObjects({ withTables: false })} ORDER BY 1`;
 
 export async function readState(session: Session): Promise<DatabaseState> {
   const [[isPrepared, isFenced, isEnabled] = []] = await session.rows(`SELECT
@@ -77,7 +67,14 @@ export async function readState(session: Session): Promise<DatabaseState> {
   };
 }
 
-export async function readDatabase(session: Session): Promise<DatabaseFacts> {
+/** `majors` are the versions of both clusters. */
+export async function readDatabase(
+  session: Session,
+  majors: readonly number[],
+): Promise<DatabaseFacts> {
+  const unshared = await session.value(
+    `SELECT obj_description(oid, 'pg_subscription') FROM ${OWN_SUBSCRIPTION}`,
+  );
   const tables: TableFacts[] = [];
   for (const row of await session.rows(TABLES_SQL)) tables.push(await readTable(session, row));
   return {
@@ -88,6 +85,8 @@ export async function readDatabase(session: Session): Promise<DatabaseFacts> {
       await session.value(`SELECT substring(subconninfo FROM '.*application_name=''?pgpool_move_([0-9]+)')
       FROM ${OWN_SUBSCRIPTION}`),
     objects: await session.column(OBJECTS_SQL),
+    properties: await readObjectProperties(session, majors),
+    unshared: unshared === "" ? undefined : (JSON.parse(unshared) as string[]),
     extensions: await session.column("SELECT extname FROM pg_extension"),
     hasLargeObjects: await session.test("EXISTS (SELECT FROM pg_largeobject_metadata)"),
     otherSubscriptions: await session.column(`SELECT subname FROM pg_subscription
@@ -128,11 +127,17 @@ export async function readPopulated(
 const NOT_OWN_SLOT = "slot_name !~ '^(pgpool_move_|pg_[0-9]+_sync_)'";
 const OTHER_SUBSCRIPTIONS = "pg_subscription WHERE subname <> 'pgpool_move'";
 
-export async function readCluster(session: Session): Promise<ClusterFacts> {
-  const [[serverId = "", version, inRecovery, walLevel = "", synchronousStandbyNames = ""] = []] =
-    await session.rows(`SELECT ${serverIdSql}, current_setting('server_version_num'), pg_is_in_recovery(),
+export const readMajor = async (session: Session): Promise<number> =>
+  Number(await session.value("SELECT current_setting('server_version_num')::int / 10000"));
+
+export async function readCluster(
+  session: Session,
+  majors: readonly number[],
+): Promise<ClusterFacts> {
+  const [[serverId = "", inRecovery, walLevel = "", synchronousStandbyNames = ""] = []] =
+    await session.rows(`SELECT ${serverIdSql}, pg_is_in_recovery(),
       current_setting('wal_level'), current_setting('synchronous_standby_names')`);
-  const major = Math.floor(Number(version) / 10_000);
+  const major = await readMajor(session);
   const capacity = async (parameter: string, usedSql: string) => ({
     parameter,
     free: Number(await session.value(`SELECT current_setting('${parameter}')::int - (${usedSql})`)),
@@ -149,6 +154,8 @@ export async function readCluster(session: Session): Promise<ClusterFacts> {
     ),
     roles: await session.column("SELECT rolname FROM pg_roles WHERE rolname !~ '^pg_'"),
     operator: await session.value("SELECT session_user"),
+    bootstrapSuperuser: await session.value("SELECT pg_get_userbyid(10)"),
+    properties: await readRoleProperties(session, majors),
     availableExtensions: await session.column("SELECT name FROM pg_available_extensions"),
     publisherCapacity: [
       await capacity(

@@ -3,7 +3,7 @@
 import { tablesToBeEmpty } from "../../core/move/checks.ts";
 import type { DatabasePair, MoveFacts } from "../../core/move/facts.ts";
 import { MoveFailed } from "./errors.ts";
-import { readCluster, readDatabase, readPopulated } from "./inventory.ts";
+import { readCluster, readDatabase, readMajor, readPopulated } from "./inventory.ts";
 import { type Endpoint, Session } from "./session.ts";
 
 const MIN_MAJOR = 12;
@@ -83,21 +83,27 @@ export class Job {
     const { source, target } = this.options;
     const [names, existing] = [await this.databasesOf(source), await this.databasesOf(target)];
     if (names.length === 0) throw new MoveFailed("all databases are excluded");
+    const [from, to] = [await this.session(source), await this.session(target)];
+    const majors = [await readMajor(from), await readMajor(to)];
     const databases: DatabasePair[] = [];
-    for (const name of names) databases.push(await this.#readPair(name, existing.includes(name)));
+    for (const name of names)
+      databases.push(await this.#readPair(name, existing.includes(name), majors));
     return {
-      source: await readCluster(await this.session(source)),
-      target: await readCluster(await this.session(target)),
+      source: await readCluster(from, majors),
+      target: await readCluster(to, majors),
       databases,
     };
   }
 
-  async #readPair(name: string, exists: boolean): Promise<DatabasePair> {
+  async #readPair(name: string, exists: boolean, majors: readonly number[]): Promise<DatabasePair> {
     const from = await this.session(this.options.source, name);
     if (!exists)
-      return { name, source: await readDatabase(from), target: undefined, populated: [] };
+      return { name, source: await readDatabase(from, majors), target: undefined, populated: [] };
     const to = await this.session(this.options.target, name);
-    const [source, target] = await Promise.all([readDatabase(from), readDatabase(to)]);
+    const [source, target] = await Promise.all([
+      readDatabase(from, majors),
+      readDatabase(to, majors),
+    ]);
     const populated = await readPopulated(to, tablesToBeEmpty(source, target));
     return { name, source, target, populated };
   }

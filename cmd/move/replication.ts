@@ -4,9 +4,9 @@ import { setTimeout as delay } from "node:timers/promises";
 import { formatConninfo } from "../../core/failover/servers/conninfo.ts";
 import type { TableFacts } from "../../core/move/facts.ts";
 import { literal, quoteName } from "../../core/sql/syntax/quoting.ts";
+import { IN_THIS_DATABASE } from "./catalog.ts";
 import {
   HAS_USER_DATA,
-  IN_THIS_DATABASE,
   OWN_PUBLICATION,
   OWN_SUBSCRIPTION,
   qualifiedName,
@@ -65,6 +65,11 @@ export async function subscribe(
   await subscriber.rows(`CREATE SUBSCRIPTION pgpool_move CONNECTION ${literal(conninfo)} PUBLICATION pgpool_move
     WITH (slot_name = ${await publisher.value(`SELECT ${SLOT_NAME}`)}, copy_data = ${copiesData},
       enabled = ${copiesData}${bypassesPolicies ? ", run_as_owner = true" : ""})`);
+}
+
+/** The comment is dropped with the subscription, so nothing remains on the cluster in use. */
+export async function recordUnshared(subscriber: Session, names: readonly string[]): Promise<void> {
+  await subscriber.rows(`COMMENT ON SUBSCRIPTION pgpool_move IS ${literal(JSON.stringify(names))}`);
 }
 
 /** Needs no connection to the publisher, and so leaves the slot. */

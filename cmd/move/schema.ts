@@ -111,6 +111,16 @@ export class SchemaCopier implements Disposable {
     await this.#load(file, ["--single-transaction"]);
   }
 
+  /** Without their grantors, the grants of one membership overwrite each other's options. */
+  async mergeMemberships(): Promise<void> {
+    const { source, target } = this.#job.options;
+    const [from, to] = [await this.#job.session(source), await this.#job.session(target)];
+    const grants = await from.column(`SELECT format('GRANT %s TO %s WITH INHERIT %s, SET %s',
+        roleid::regrole, member::regrole, bool_or(inherit_option)::text, bool_or(set_option)::text)
+      FROM pg_auth_members GROUP BY roleid, member HAVING count(*) > 1`);
+    for (const grant of grants) await to.rows(grant);
+  }
+
   /** Also copies the database's settings and privileges. The schema is loaded in one transaction. */
   async copyDatabase(name: string): Promise<void> {
     const { source, target } = this.#job.options;

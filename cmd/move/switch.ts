@@ -4,6 +4,7 @@
  */
 
 import { switchProblems, tablesToMove } from "../../core/move/checks.ts";
+import { unsharedObjectsAtSwitch } from "../../core/move/differences.ts";
 import type { MoveFacts } from "../../core/move/facts.ts";
 import { phaseOf } from "../../core/move/phase.ts";
 import { commandText } from "../../core/reports/console/command.ts";
@@ -14,6 +15,7 @@ import {
   catchUp,
   copySequences,
   publish,
+  recordUnshared,
   refreshMaterializedViews,
   subscribe,
   unpublish,
@@ -167,8 +169,10 @@ class Switch {
     this.#begin("copying sequences and preparing the reverse replication");
     await this.#forEach(async ({ source, target }, at) => {
       await copySequences(source, target);
-      const tables = facts.databases[at]?.source.tables ?? [];
-      await subscribe(source, target, { copiesData: false, tables });
+      const pair = facts.databases[at];
+      if (pair === undefined) return;
+      await subscribe(source, target, { copiesData: false, tables: pair.source.tables });
+      await recordUnshared(source, unsharedObjectsAtSwitch(facts, pair));
     });
     await this.#checkPgpool(facts.source.serverId, facts.target.serverId);
   }

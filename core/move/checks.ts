@@ -1,6 +1,13 @@
 /** Finds the reasons why a move would lose data or disturb production. Each is one line for the operator. */
 
 import { parseSyncNames } from "../failover/synchronous/synchronous.ts";
+import {
+  administrators,
+  droppedRoles,
+  isUnsharedRole,
+  objectDifferences,
+  roleDifferences,
+} from "./differences.ts";
 import type {
   Capacity,
   ClusterFacts,
@@ -63,18 +70,24 @@ export function copyProblems(facts: MoveFacts): readonly string[] {
   return [
     ...clusterProblems("source", source, { publisher: forward, subscriber: databases.length }),
     ...clusterProblems("target", target, { publisher: databases.length, subscriber: forward }),
+    ...roleDifferences(facts, "kept").map(capitalize),
     ...databases.flatMap((pair) => inDatabase(pair, databaseProblems(pair, target, major))),
   ];
 }
 
 /** What prevents `pgpool move switch`. */
 export function switchProblems(facts: MoveFacts): readonly string[] {
-  // The new cluster's own superuser must not block the way back.
-  const roles = missingRoles(facts).filter((role) => role !== facts.source.operator);
+  // The new cluster's own roles must not prevent a switch back.
+  const roles = missingRoles(facts).filter(
+    (role) => !administrators(facts).has(role) && !isUnsharedRole(facts, role),
+  );
   return [
     ...copyProblems(facts),
     ...roles.map((role) => `Role "${role}" does not exist on the target. ${RUN_COPY}`),
-    ...facts.databases.flatMap((pair) => inDatabase(pair, replicationProblems(pair))),
+    ...[...droppedRoles(facts), ...roleDifferences(facts, "copied")].map(capitalize),
+    ...facts.databases.flatMap((pair) =>
+      inDatabase(pair, [...replicationProblems(pair), ...objectDifferences(facts, pair)]),
+    ),
   ];
 }
 
@@ -82,6 +95,8 @@ const RUN_COPY = 'Run "pgpool move copy".';
 
 const inDatabase = ({ name }: DatabasePair, problems: readonly string[]) =>
   problems.map((problem) => `Database "${name}": ${problem}`);
+
+const capitalize = (text: string) => text.charAt(0).toUpperCase() + text.slice(1);
 
 const when = (condition: boolean, problem: string): string[] => (condition ? [problem] : []);
 
@@ -181,7 +196,7 @@ export function tableProblem(table: TableFacts, major: number): string | undefin
 
 function schemaProblems(source: DatabaseFacts, target: DatabaseFacts, major: number): string[] {
   const copies = byName(target);
-  const objects = new Set(target.objects);
+  const objects = new Set([...target.objects, ...(target.unshared ?? [])]);
   const missing = "does not exist on the target. Create it there.";
   return [
     ...tablesToMove(source).flatMap((table) => {

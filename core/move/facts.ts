@@ -25,6 +25,18 @@ export type TableFacts = {
   readonly subscription: "none" | "copying" | "ready";
 };
 
+/** One fact about a role or an object, such as the privileges of a role on a table. */
+export type Property = {
+  /** Such as `table public.orders` or `role app`. */
+  readonly object: string;
+  readonly name: string;
+  readonly value: string;
+  /** A digest is never printed, an expression is deparsed SQL, and a role is the name of an owner. */
+  readonly kind: "plain" | "digest" | "expression" | "role";
+  /** The roles that it refers to. It is compared only if both clusters have them. */
+  readonly roles: readonly string[];
+};
+
 export type DatabaseState = {
   /** The schema or the publication `pgpool_move` exists. */
   readonly isPrepared: boolean;
@@ -41,6 +53,9 @@ export type DatabaseFacts = DatabaseState & {
   readonly subscribedOid: string;
   /** Descriptions of the other schema objects, such as `view public.v`. */
   readonly objects: readonly string[];
+  readonly properties: readonly Property[];
+  /** The roles and objects that existed on only one cluster when this database subscribed. */
+  readonly unshared: readonly string[] | undefined;
   readonly extensions: readonly string[];
   readonly hasLargeObjects: boolean;
   readonly otherSubscriptions: readonly string[];
@@ -69,6 +84,9 @@ export type ClusterFacts = {
   readonly roles: readonly string[];
   /** The user of the URL. */
   readonly operator: string;
+  readonly bootstrapSuperuser: string;
+  /** Those of the roles. */
+  readonly properties: readonly Property[];
   readonly availableExtensions: readonly string[];
   /** A publisher needs one of each per database. */
   readonly publisherCapacity: readonly Capacity[];

@@ -34,6 +34,8 @@ test("both clusters must be able to publish and to subscribe", () => {
     ...{
       synchronousStandbys: 0,
       roles: [],
+      properties: [],
+      bootstrapSuperuser: "postgres",
       operator: "postgres",
       availableExtensions: [],
       publisherCapacity: [],
@@ -43,7 +45,7 @@ test("both clusters must be able to publish and to subscribe", () => {
   });
   const source = {
     ...state(false, "none"),
-    ...{ publicationOid: "", subscribedOid: "" },
+    ...{ publicationOid: "", subscribedOid: "", properties: [], unshared: undefined },
     ...{ tables: [], objects: [], extensions: [], hasLargeObjects: false, otherSubscriptions: [] },
   };
   const problems = copyProblems({
