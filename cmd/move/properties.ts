@@ -8,8 +8,10 @@ import { literal } from "../../core/sql/syntax/quoting.ts";
 import { IN_THIS_DATABASE, OBJECT_NAME, userObjects } from "./catalog.ts";
 import type { Session } from "./session.ts";
 
-/** These affect how constants and names are deparsed. */
-const OUTPUT_SETTINGS = {
+const QUERY_SETTINGS = {
+  // Compiling the query would prolong the pause.
+  jit: "off",
+  // The others affect how constants and names are deparsed.
   TimeZone: "UTC",
   DateStyle: "ISO",
   IntervalStyle: "postgres",
@@ -270,7 +272,7 @@ async function readProperties(
   withClause: string,
   queries: readonly string[],
 ): Promise<Property[]> {
-  const settings = Object.entries(OUTPUT_SETTINGS);
+  const settings = Object.entries(QUERY_SETTINGS);
   await session.rows(settings.map(([name, value]) => `SET ${name} = '${value}'`).join(";"));
   const rows = await session.column(`${withClause}
     SELECT json_build_object('object', object, 'name', name, 'value', value, 'kind', kind, 'roles', array_remove(roles, NULL))
