@@ -14,7 +14,7 @@ const CACHE_SIZE_MAX = 10_000;
 
 export type TrustRequest = {
   readonly target: ProbeTarget;
-  readonly client: Pick<Conn, "peer" | "peerUid">;
+  readonly client: Pick<Conn, "peer" | "peerUid" | "local">;
   /** Changes when the server reloads pg_hba.conf or the role changes. See `LoginInfo`. */
   readonly fingerprint: string | undefined;
   readonly withConnection: WithConnection;
@@ -74,12 +74,13 @@ const keyOf = ({ address, startup }: ProbeTarget): string =>
 
 async function findProblem(
   probe: TrustProbe,
-  { client: { peer }, withConnection }: TrustRequest,
+  { client, withConnection }: TrustRequest,
 ): Promise<string | undefined> {
+  const { peer } = client;
   if (peer.kind === "unix") return await probe.identityProblem(withConnection);
   const address = normalize(peer.host);
   let problem: string | undefined;
-  if (await isOwnAddress(address, probe, withConnection)) {
+  if (await isOwnAddress(address, client, probe, withConnection)) {
     problem = await probe.identityProblem(withConnection);
     if (problem === undefined) return undefined;
   }
@@ -97,10 +98,14 @@ async function findProblem(
 /** Whether the client could connect to the server from the same address as pgpool. */
 async function isOwnAddress(
   address: string,
+  client: TrustRequest["client"],
   probe: TrustProbe,
   withConnection: WithConnection,
 ): Promise<boolean> {
   if (address === "127.0.0.1" || address === "::1") return true;
+  // A process on this host connects from the address that it connects to, such as the virtual IP.
+  const { local } = client;
+  if (local?.kind === "tcp" && normalize(local.host) === address) return true;
   const { peer } = await probe.origin(withConnection);
   return peer.kind === "tcp" && normalize(peer.address) === address;
 }
