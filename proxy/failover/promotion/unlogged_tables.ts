@@ -36,7 +36,8 @@ const SEQUENCES_SQL = `WITH unlogged AS (SELECT oid FROM pg_class WHERE relkind 
         AND EXISTS (SELECT FROM pg_attrdef WHERE oid = objid AND (adrelid IN (TABLE unlogged)
           OR (pg_stat_file(pg_relation_filepath(adrelid), true)).size = 0))))
     OR EXISTS (SELECT FROM pg_proc WHERE pronamespace <> 'pg_catalog'::regnamespace
-      AND strpos(lower(prosrc), lower(seq.relname)) > 0)) ORDER BY 1`;
+      AND strpos(lower(prosrc), lower(seq.relname)) > 0 AND (seq.relname ~ '[^[:alnum:]_]'
+        OR lower(seq.relname) = ANY (regexp_split_to_array(lower(prosrc), '[^[:alnum:]_]+'))))) ORDER BY 1`;
 
 /** Succeeds only without input. It exits after one byte, which ends the scan of a large table. */
 const EXPECT_NO_INPUT = literal("test $(head -c 1 | wc -c) -eq 0");

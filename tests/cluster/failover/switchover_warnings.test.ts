@@ -104,7 +104,9 @@ pgTest("unlogged relations block a switchover only if data would be lost", async
   await untilStreaming(standby);
   await primary.sql(`CREATE UNLOGGED TABLE "Job's" (id serial); INSERT INTO "Job's" DEFAULT VALUES;
     DELETE FROM "Job's"; CREATE UNLOGGED TABLE staging (id serial);
-    CREATE TABLE unused (LIKE staging INCLUDING ALL)`);
+    CREATE TABLE unused (LIKE staging INCLUDING ALL);
+    CREATE SEQUENCE old_staging_id_seq;
+    CREATE FUNCTION unrelated() RETURNS bigint LANGUAGE sql AS $$ SELECT nextval('old_staging_id_seq') $$`);
   await withPgpool(scope, [primary, standby], config, async ({ pgpool }) => {
     const switchOver = () => pcp(pgpool, "promote_node", "1", "-s");
     const nextval = "nextval('staging_id_seq')";
