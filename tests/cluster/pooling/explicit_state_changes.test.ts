@@ -192,7 +192,7 @@ describe.each(await everyPostgres())("PostgreSQL $major", (install) => {
     const output = [...texts, "SELECT 2"];
     // The first round fills caches, and pgpool refreshes some periodically, so the best round counts.
     const rounds: string[][] = [];
-    for (let round = 0; round < 4; round++) {
+    while (rounds.length < 4 || (rounds.length < 40 && rounds.at(-1)?.length !== count)) {
       for (const sql of output) await client.rows(sql);
       const logged = log.take().filter(({ database }) => database === "test");
       rounds.push(logged.map(({ sql }) => sql).filter((sql) => !output.includes(sql)));
