@@ -36,12 +36,17 @@ const flags = {
     multiple: true,
     brief: "do not move this database; may be repeated",
   },
+  "ignore-definition": {
+    arg: "OBJECT",
+    multiple: true,
+    brief: "accept that this object's definitions differ; may be repeated",
+  },
   bindir: { arg: "DIRECTORY", brief: "copy: location of pg_dump and psql (default: detected)" },
   peers: { brief: "switch: also pause and reload all peers" },
   timeout: {
     short: "t",
     arg: "SECONDS",
-    brief: `switch: the longest pause (default: ${DEFAULT_TIMEOUT_SECONDS})`,
+    brief: `the longest pause or wait (default: ${DEFAULT_TIMEOUT_SECONDS})`,
   },
   ...connectionFlags,
   help: { short: "?", brief: "print this help" },
@@ -76,6 +81,8 @@ the URLs exchanged. After a failure or an interruption, run the command again.
       source: endpointOf("source", from),
       target: endpointOf("target", to),
       excluded: values["exclude-database"] ?? [],
+      ignoredDefinitions: values["ignore-definition"] ?? [],
+      timeoutSeconds: Number(values.timeout ?? DEFAULT_TIMEOUT_SECONDS),
       print: (line) => call.out(`${line}\n`),
       warn: (line) => call.err(`${line}\n`),
     });
@@ -89,7 +96,6 @@ the URLs exchanged. After a failure or an interruption, run the command again.
       return await switchClusters(job, {
         execute: await consoleOf(values, call),
         peers: values.peers === true,
-        timeoutSeconds: Number(values.timeout ?? DEFAULT_TIMEOUT_SECONDS),
       });
     };
     call.out(`${await run().finally(() => job.close())}\n`);

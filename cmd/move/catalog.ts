@@ -2,6 +2,28 @@
 
 export const IN_THIS_DATABASE = "(SELECT oid FROM pg_database WHERE datname = current_database())";
 
+/** Makes both clusters print constants, names and rows alike. */
+export const OUTPUT_SETTINGS = {
+  // Compiling a catalog query would prolong the pause.
+  jit: "off",
+  TimeZone: "UTC",
+  DateStyle: "ISO",
+  IntervalStyle: "postgres",
+  extra_float_digits: "3",
+  bytea_output: "hex",
+  lc_monetary: "C",
+  quote_all_identifiers: "off",
+  standard_conforming_strings: "on",
+};
+
+export const SET_OUTPUT_FORMAT = Object.entries(OUTPUT_SETTINGS)
+  .map(([name, value]) => `SET ${name} = '${value}'`)
+  .join(";");
+
+/** In hexadecimal, and independent of the server encoding. */
+export const sha256 = (text: string): string => `encode(sha256(convert_to(${text},
+  CASE getdatabaseencoding() WHEN 'SQL_ASCII' THEN 'SQL_ASCII' ELSE 'UTF8' END)), 'hex')`;
+
 /** Such as `view public.v`. Quoting and the qualification of built-in types vary by version. */
 export const OBJECT_NAME = `type || ' ' || replace(replace(identity, '"', ''), 'pg_catalog.', '')`;
 

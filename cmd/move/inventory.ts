@@ -5,6 +5,7 @@ import type {
   ClusterFacts,
   DatabaseFacts,
   DatabaseState,
+  SubscriptionRecord,
   TableFacts,
 } from "../../core/move/facts.ts";
 import { quoteName } from "../../core/sql/syntax/quoting.ts";
@@ -28,11 +29,14 @@ export const qualifiedName = ([schema = "", name = ""]: readonly string[]): stri
 
 const COLUMNS = "pg_attribute WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped";
 
+/** The version uses xmin, because TRUNCATE changes relfilenode too, and a column with a stable default does not. */
 const TABLES_SQL = `SELECT n.nspname, c.relname, json_build_object(
     'isUnlogged', c.relpersistence = 'u',
-    'columns', (SELECT COALESCE(string_agg(format('%s %s %s', attname,
-        replace(format_type(atttypid, atttypmod), '"', ''), attgenerated <> ''), ', ' ORDER BY attname), '')
+    'columns', (SELECT COALESCE(json_object_agg(attname, concat_ws(' ', replace(format_type(atttypid, atttypmod), '"', ''),
+        CASE WHEN attnotnull THEN 'NOT NULL' END, CASE WHEN attgenerated <> '' THEN 'GENERATED' END) ORDER BY attnum), '{}')
       FROM ${COLUMNS}),
+    'version', (SELECT concat(c.oid, ':', string_agg(DISTINCT xmin::text, ',' ORDER BY xmin::text))
+      FROM pg_attribute WHERE attrelid = c.oid AND attnum > 0),
     'parents', (SELECT COALESCE(string_agg(replace(inhparent::regclass::text, '"', ''), ', ' ORDER BY inhseqno), '')
       FROM pg_inherits WHERE inhrelid = c.oid),
     'identity', CASE c.relreplident WHEN 'd' THEN 'default' WHEN 'n' THEN 'nothing' WHEN 'f' THEN 'full' ELSE 'index' END,
@@ -40,7 +44,6 @@ const TABLES_SQL = `SELECT n.nspname, c.relname, json_build_object(
     'hasGeneratedKey', EXISTS (SELECT FROM ${COLUMNS} AND attgenerated <> ''
       AND attnum = ANY ((i.indkey::int2[])[0:i.indnkeyatts - 1])),
     'hasGeneratedColumn', EXISTS (SELECT FROM ${COLUMNS} AND attgenerated <> ''),
-    'forcesRowSecurity', c.relrowsecurity AND c.relforcerowsecurity,
     'isPublished', EXISTS (SELECT FROM pg_publication_rel JOIN pg_publication p ON p.oid = prpubid
       WHERE prrelid = c.oid AND pubname = 'pgpool_move'),
     'subscription', COALESCE((SELECT CASE srsubstate WHEN 'r' THEN 'ready' ELSE 'copying' END
@@ -67,18 +70,23 @@ export async function readState(session: Session): Promise<DatabaseState> {
   };
 }
 
+export async function readRecord(subscriber: Session): Promise<SubscriptionRecord> {
+  const comment = await subscriber.value(
+    `SELECT obj_description(oid, 'pg_subscription') FROM ${OWN_SUBSCRIPTION}`,
+  );
+  return { unshared: undefined, verified: {}, ...JSON.parse(comment || "{}") };
+}
+
 /** `majors` are the versions of both clusters. */
 export async function readDatabase(
   session: Session,
   majors: readonly number[],
 ): Promise<DatabaseFacts> {
-  const unshared = await session.value(
-    `SELECT obj_description(oid, 'pg_subscription') FROM ${OWN_SUBSCRIPTION}`,
-  );
   const tables: TableFacts[] = [];
   for (const row of await session.rows(TABLES_SQL)) tables.push(await readTable(session, row));
   return {
     ...(await readState(session)),
+    ...(await readRecord(session)),
     tables,
     publicationOid: await session.value(`SELECT oid FROM ${OWN_PUBLICATION}`),
     subscribedOid:
@@ -86,7 +94,6 @@ export async function readDatabase(
       FROM ${OWN_SUBSCRIPTION}`),
     objects: await session.column(OBJECTS_SQL),
     properties: await readObjectProperties(session, majors),
-    unshared: unshared === "" ? undefined : (JSON.parse(unshared) as string[]),
     extensions: await session.column("SELECT extname FROM pg_extension"),
     hasLargeObjects: await session.test("EXISTS (SELECT FROM pg_largeobject_metadata)"),
     otherSubscriptions: await session.column(`SELECT subname FROM pg_subscription

@@ -12,6 +12,8 @@ export type JobOptions = {
   readonly source: Endpoint;
   readonly target: Endpoint;
   readonly excluded: readonly string[];
+  readonly ignoredDefinitions: readonly string[];
+  readonly timeoutSeconds: number;
   readonly print: (line: string) => void;
   readonly warn: (line: string) => void;
 };
@@ -36,6 +38,13 @@ export class Job {
   /** Fails the running query and all later ones, except during `uninterruptibly`. */
   interrupt(reason: MoveFailed): void {
     if (this.#isInterruptible) this.#controller.abort(reason);
+  }
+
+  /** Interrupts the job after the timeout, or after a `share` of it. */
+  async within(step: () => string, work: () => Promise<void>, share = 1): Promise<void> {
+    const expire = () => this.interrupt(new MoveFailed(`timed out while ${step()}`));
+    const timer = setTimeout(expire, this.options.timeoutSeconds * share * 1000);
+    await work().finally(() => clearTimeout(timer));
   }
 
   async uninterruptibly<T>(work: () => Promise<T>): Promise<T> {
@@ -80,7 +89,7 @@ export class Job {
   }
 
   async readFacts(): Promise<MoveFacts> {
-    const { source, target } = this.options;
+    const { source, target, ignoredDefinitions } = this.options;
     const [names, existing] = [await this.databasesOf(source), await this.databasesOf(target)];
     if (names.length === 0) throw new MoveFailed("all databases are excluded");
     const [from, to] = [await this.session(source), await this.session(target)];
@@ -88,10 +97,18 @@ export class Job {
     const databases: DatabasePair[] = [];
     for (const name of names)
       databases.push(await this.#readPair(name, existing.includes(name), majors));
+    const targetOnly = [];
+    if (!databases.some((pair) => pair.target?.isFenced))
+      for (const name of existing.filter((each) => !names.includes(each))) {
+        using session = await Session.open(target, name, this.signal, this.options.print);
+        targetOnly.push({ name, target: await readDatabase(session, majors) });
+      }
     return {
       source: await readCluster(from, majors),
       target: await readCluster(to, majors),
       databases,
+      targetOnly,
+      ignoredDefinitions,
     };
   }
 
@@ -104,7 +121,7 @@ export class Job {
       readDatabase(from, majors),
       readDatabase(to, majors),
     ]);
-    const populated = await readPopulated(to, tablesToBeEmpty(source, target));
+    const populated = await readPopulated(to, tablesToBeEmpty(target));
     return { name, source, target, populated };
   }
 

@@ -5,22 +5,15 @@
 
 import type { Property } from "../../core/move/facts.ts";
 import { literal } from "../../core/sql/syntax/quoting.ts";
-import { IN_THIS_DATABASE, OBJECT_NAME, userObjects } from "./catalog.ts";
+import {
+  IN_THIS_DATABASE,
+  OBJECT_NAME,
+  OUTPUT_SETTINGS,
+  SET_OUTPUT_FORMAT,
+  sha256,
+  userObjects,
+} from "./catalog.ts";
 import type { Session } from "./session.ts";
-
-const QUERY_SETTINGS = {
-  // Compiling the query would prolong the pause.
-  jit: "off",
-  // The others affect how constants and names are deparsed.
-  TimeZone: "UTC",
-  DateStyle: "ISO",
-  IntervalStyle: "postgres",
-  extra_float_digits: "3",
-  bytea_output: "hex",
-  lc_monetary: "C",
-  quote_all_identifiers: "off",
-  standard_conforming_strings: "on",
-};
 
 /** Each argument is an SQL expression. A property with a NULL value is omitted. */
 const property = (
@@ -36,13 +29,7 @@ const select = (object: string, from: string, ...properties: string[]) =>
 
 /** Passwords and other secrets do not leave the server. */
 const digest = (name: string, value: string, roles: readonly string[] = []) =>
-  property(
-    name,
-    `encode(sha256(convert_to(${value},
-      CASE getdatabaseencoding() WHEN 'SQL_ASCII' THEN 'SQL_ASCII' ELSE 'UTF8' END)), 'hex')`,
-    "digest",
-    roles,
-  );
+  property(name, sha256(value), "digest", roles);
 
 const roleName = (oid: string) => `pg_get_userbyid(NULLIF(${oid}, 0))::text`;
 const granteeName = (oid: string) => `COALESCE('role ' || ${roleName(oid)}, 'PUBLIC')`;
@@ -272,12 +259,15 @@ async function readProperties(
   withClause: string,
   queries: readonly string[],
 ): Promise<Property[]> {
-  const settings = Object.entries(QUERY_SETTINGS);
-  await session.rows(settings.map(([name, value]) => `SET ${name} = '${value}'`).join(";"));
+  await session.rows(SET_OUTPUT_FORMAT);
   const rows = await session.column(`${withClause}
     SELECT json_build_object('object', object, 'name', name, 'value', value, 'kind', kind, 'roles', array_remove(roles, NULL))
     FROM (${queries.join("\nUNION ALL ")}) properties (object, name, value, kind, roles) WHERE value IS NOT NULL`);
   // Materialized views are refreshed with the database's own settings.
-  await session.rows(settings.map(([name]) => `RESET ${name}`).join(";"));
+  await session.rows(
+    Object.keys(OUTPUT_SETTINGS)
+      .map((name) => `RESET ${name}`)
+      .join(";"),
+  );
   return rows.map((row) => JSON.parse(row) as Property);
 }

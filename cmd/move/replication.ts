@@ -2,14 +2,16 @@
 
 import { setTimeout as delay } from "node:timers/promises";
 import { formatConninfo } from "../../core/failover/servers/conninfo.ts";
-import type { TableFacts } from "../../core/move/facts.ts";
+import type { SubscriptionRecord, TableFacts } from "../../core/move/facts.ts";
 import { literal, quoteName } from "../../core/sql/syntax/quoting.ts";
 import { IN_THIS_DATABASE } from "./catalog.ts";
+import { MoveFailed } from "./errors.ts";
 import {
   HAS_USER_DATA,
   OWN_PUBLICATION,
   OWN_SUBSCRIPTION,
   qualifiedName,
+  readRecord,
   readState,
   USER_RELATIONS,
 } from "./inventory.ts";
@@ -19,6 +21,11 @@ const SLOT_NAME = `'pgpool_move_' || ${IN_THIS_DATABASE}`;
 /** File names would refer to this host, not to the subscriber's. */
 const SUBSCRIPTION_OPTIONS = ["host", "port", "user", "password", "sslmode", "channel_binding"];
 const SEQUENCES_PER_QUERY = 200;
+const APPLY_WORKER = `pg_stat_subscription WHERE subid = (SELECT oid FROM ${OWN_SUBSCRIPTION}) AND relid IS NULL`;
+/** The launcher can take two intervals to start a worker. */
+const WORKER_START_MS_SQL =
+  "SELECT 2 * setting::int8 + 2000 FROM pg_settings WHERE name = 'wal_retrieve_retry_interval'";
+export const SEE_SERVER_LOG = "The target's server log shows the cause.";
 
 /** A dump includes the publication and its owner, which must not keep the tables' owner from restoring it. */
 const PUBLICATION_OWNER_SQL = `SELECT pg_get_userbyid(CASE count(DISTINCT c.relowner) WHEN 1 THEN min(c.relowner)
@@ -47,7 +54,7 @@ export async function unpublish(session: Session): Promise<void> {
 export async function subscribe(
   subscriber: Session,
   publisher: Session,
-  { copiesData, tables }: { readonly copiesData: boolean; readonly tables: readonly TableFacts[] },
+  { copiesData }: { readonly copiesData: boolean },
 ): Promise<void> {
   await dropSlot(publisher); // an interrupted command may have left it
   const options = [...publisher.endpoint.conninfo].filter(([name]) =>
@@ -58,18 +65,28 @@ export async function subscribe(
   const conninfo = formatConninfo(
     new Map([...options, ["dbname", publisher.database], ["application_name", name]]),
   );
-  // From PostgreSQL 16 on, changes are applied as the table's owner, which fails under its policies.
-  const bypassesPolicies =
-    tables.some(({ forcesRowSecurity }) => forcesRowSecurity) &&
-    (await subscriber.test("current_setting('server_version_num')::int >= 160000"));
+  // From PostgreSQL 16 on, the default is to apply changes as the table's owner, subject to its privileges and policies.
+  const hasRunAsOwner = await subscriber.test(
+    "current_setting('server_version_num')::int >= 160000",
+  );
   await subscriber.rows(`CREATE SUBSCRIPTION pgpool_move CONNECTION ${literal(conninfo)} PUBLICATION pgpool_move
     WITH (slot_name = ${await publisher.value(`SELECT ${SLOT_NAME}`)}, copy_data = ${copiesData},
-      enabled = ${copiesData}${bypassesPolicies ? ", run_as_owner = true" : ""})`);
+      enabled = ${copiesData}${hasRunAsOwner ? ", run_as_owner = true" : ""})`);
 }
 
 /** The comment is dropped with the subscription, so nothing remains on the cluster in use. */
-export async function recordUnshared(subscriber: Session, names: readonly string[]): Promise<void> {
-  await subscriber.rows(`COMMENT ON SUBSCRIPTION pgpool_move IS ${literal(JSON.stringify(names))}`);
+export async function updateRecord(
+  subscriber: Session,
+  changes: Partial<SubscriptionRecord>,
+): Promise<void> {
+  const old = await readRecord(subscriber);
+  const record = {
+    unshared: old.unshared ?? changes.unshared,
+    verified: { ...old.verified, ...changes.verified },
+  };
+  await subscriber.rows(
+    `COMMENT ON SUBSCRIPTION pgpool_move IS ${literal(JSON.stringify(record))}`,
+  );
 }
 
 /** Needs no connection to the publisher, and so leaves the slot. */
@@ -105,16 +122,51 @@ async function dropSlots(publisher: Session, condition: string): Promise<void> {
   await publisher.rows(`SELECT pg_drop_replication_slot(slot_name) FROM ${slots}`);
 }
 
-/** Waits until the subscriber has flushed every transaction that has committed so far. */
+/** The transaction ID causes a commit record, so that even an idle server passes this position. */
+const markPosition = async (publisher: Session) =>
+  literal(await publisher.value("SELECT pg_current_wal_insert_lsn(), txid_current()"));
+
+/**
+ * Waits until the subscriber has flushed every transaction that has committed so far.
+ * @throws MoveFailed if its apply worker keeps exiting, which PostgreSQL would retry forever
+ */
 export async function catchUp(publisher: Session, subscriber: Session): Promise<void> {
-  // The transaction ID causes a commit record, so that even an idle server passes this position.
-  const lsn = literal(await publisher.value("SELECT pg_current_wal_insert_lsn(), txid_current()"));
+  const lsn = await markPosition(publisher);
   const isConfirmed = `confirmed_flush_lsn >= ${lsn} FROM pg_replication_slots WHERE slot_name = ${SLOT_NAME}`;
   // The slot alone does not show which subscriber has confirmed it.
-  const isReceived = `bool_or(received_lsn >= ${lsn}) FROM pg_stat_subscription
-    WHERE subid = (SELECT oid FROM ${OWN_SUBSCRIPTION}) AND relid IS NULL`;
-  while (!((await publisher.test(isConfirmed)) && (await subscriber.test(isReceived))))
+  const isReceived = `bool_or(received_lsn >= ${lsn}) FROM ${APPLY_WORKER}`;
+  let restartDeadline: number | undefined;
+  try {
+    while (!((await publisher.test(isConfirmed)) && (await subscriber.test(isReceived)))) {
+      if (await subscriber.test(`count(pid) = 0 FROM ${APPLY_WORKER}`)) {
+        restartDeadline ??= performance.now() + Number(await subscriber.value(WORKER_START_MS_SQL));
+        if (performance.now() > restartDeadline) throw new MoveFailed("replication is failing");
+      }
+      await delay(10);
+    }
+  } catch (error) {
+    if (restartDeadline === undefined) throw error;
+    throw new MoveFailed((error as Error).message, {
+      detail: `The apply worker of subscription pgpool_move in database "${subscriber.database}" has exited or cannot start.`,
+      hint: SEE_SERVER_LOG,
+      cause: error,
+    });
+  }
+}
+
+/** Does not wait for the flush. A later position is received only after all earlier commits are applied. */
+export async function catchUpWithin(
+  publisher: Session,
+  subscriber: Session,
+  ms: number,
+): Promise<boolean> {
+  const deadline = performance.now() + ms;
+  const isApplied = `bool_or(received_lsn > ${await markPosition(publisher)}) FROM ${APPLY_WORKER}`;
+  while (!(await subscriber.test(isApplied))) {
+    if (performance.now() > deadline) return false;
     await delay(10);
+  }
+  return true;
 }
 
 export async function copySequences(from: Session, to: Session): Promise<void> {

@@ -33,6 +33,7 @@ const SETTINGS = {
   statement_timeout: "0",
   transaction_timeout: "0",
   idle_session_timeout: "0",
+  idle_in_transaction_session_timeout: "0",
   client_connection_check_interval: "1s",
 };
 
@@ -55,7 +56,7 @@ export type Endpoint = { readonly side: "source" | "target"; readonly conninfo: 
 
 type Print = (line: string) => void;
 
-export class Session {
+export class Session implements Disposable {
   readonly endpoint: Endpoint;
   readonly database: string;
   readonly signal: AbortSignal;
@@ -116,6 +117,11 @@ export class Session {
     await this.rows("SET synchronous_commit = local");
   }
 
+  /** Another session of the same database, which the caller closes. */
+  duplicate(): Promise<Session> {
+    return Session.open(this.endpoint, this.database, this.signal, this.#print);
+  }
+
   /** A new session. The lock ensures that a statement of this one cannot commit later. */
   async reopen(signal: AbortSignal): Promise<Session> {
     this.close();
@@ -144,6 +150,7 @@ export class Session {
       } finally {
         done.abort();
       }
+      if (sql.startsWith("BEGIN") && !this.signal.aborted) await this.#query("ROLLBACK");
       // After an interruption, this fails at once and names the blockers.
       await this.#waitFor(blockers);
     }
@@ -222,6 +229,10 @@ export class Session {
 
   close(): void {
     this.#client.close();
+  }
+
+  [Symbol.dispose](): void {
+    this.close();
   }
 }
 

@@ -3,11 +3,13 @@
  * to the source; afterwards the switch can only be completed.
  */
 
-import { switchProblems, tablesToMove } from "../../core/move/checks.ts";
+import { rowProblems, switchProblems, tablesToMove } from "../../core/move/checks.ts";
 import { unsharedObjectsAtSwitch } from "../../core/move/differences.ts";
 import type { MoveFacts } from "../../core/move/facts.ts";
 import { phaseOf } from "../../core/move/phase.ts";
+import { alteredTables, versionsOf } from "../../core/move/versions.ts";
 import { commandText } from "../../core/reports/console/command.ts";
+import { requireWritableSource } from "./copy.ts";
 import { MoveFailed, withHint } from "./errors.ts";
 import { fence, installTriggers, removeFence, unfence } from "./fence.ts";
 import type { Job, Link } from "./job.ts";
@@ -15,19 +17,19 @@ import {
   catchUp,
   copySequences,
   publish,
-  recordUnshared,
   refreshMaterializedViews,
   subscribe,
   unpublish,
   unsubscribe,
+  updateRecord,
 } from "./replication.ts";
 import type { Session } from "./session.ts";
+import { findDifferingTables } from "./verify.ts";
 
 export type SwitchOptions = {
   /** Runs a console command on pgpool. Aborting cancels a pending PAUSE. */
   readonly execute: (command: string, signal?: AbortSignal) => Promise<void>;
   readonly peers: boolean;
-  readonly timeoutSeconds: number;
 };
 
 /** The rest of the pause is left for the reload or the rollback. */
@@ -40,6 +42,7 @@ export async function switchClusters(job: Job, options: SwitchOptions): Promise<
   const facts = await job.readFacts();
   const phase = phaseOf(facts.databases);
   if (phase === "preparing") {
+    requireWritableSource(facts);
     job.requireNone(switchProblems(facts));
     throw new MoveFailed("replication has not started", { hint: 'Run "pgpool move copy".' });
   }
@@ -74,11 +77,10 @@ class Switch {
   }
 
   async run(): Promise<void> {
-    const { timeoutSeconds } = this.#options;
     let reloadFailure: unknown;
     try {
       await this.#prepare();
-      await this.#within(timeoutSeconds * PAUSE_SHARE, () => this.#pauseAndFence());
+      await this.#within(() => this.#pauseAndFence(), PAUSE_SHARE);
       await this.#job.uninterruptibly(async () => {
         reloadFailure = await this.#reload();
         await this.#openTarget();
@@ -105,7 +107,7 @@ class Switch {
 
   /** Drops the inactive triggers of the cluster in use. Writes do not depend on it, so a failure is a warning. */
   async removeFence(side: keyof Link): Promise<void> {
-    if (await this.#inNewSessions(side, this.#options.timeoutSeconds, removeFence)) return;
+    if (await this.#inNewSessions(side, this.#job.options.timeoutSeconds, removeFence)) return;
     this.#job.options.warn(
       `WARNING:  inactive triggers may remain on the ${side} until "pgpool move switch" or "pgpool move finish" runs`,
     );
@@ -127,26 +129,39 @@ class Switch {
     this.#job.requireNone(switchProblems(this.#facts));
     await this.#forEach((link) => unpublish(link.target));
     await this.#checkPgpool(source.serverId, target.serverId);
-    const { timeoutSeconds } = this.#options;
     this.#begin("publishing the tables of the target");
-    await this.#within(timeoutSeconds, () =>
+    await this.#within(() =>
       this.#forEach(async (link, at) => {
         await installTriggers(link.target);
         const pair = databases[at];
         if (pair !== undefined) await publish(link.target, tablesToMove(pair.source));
       }),
     );
-    await this.#within(timeoutSeconds, () => this.#catchUp());
+    await this.#within(() => this.#catchUp());
+    await this.#verifyAlteredTables();
     this.#begin("refreshing materialized views");
     await this.#forEach((link) => refreshMaterializedViews(link.source, link.target));
     // Otherwise all clients would be paused until a long transaction ends.
     this.#begin("waiting for open write transactions");
-    await this.#within(timeoutSeconds, () => this.#forEach((link) => link.source.waitForWriters()));
-    await this.#within(timeoutSeconds, () => this.#catchUp());
+    await this.#within(() => this.#forEach((link) => link.source.waitForWriters()));
+    await this.#within(() => this.#catchUp());
+  }
+
+  async #verifyAlteredTables(): Promise<void> {
+    const problems: string[] = [];
+    for (const pair of this.#facts.databases) {
+      const differing = await findDifferingTables(this.#job, pair);
+      problems.push(...rowProblems(pair, differing));
+      const equal = alteredTables(pair).filter((table) => !differing.includes(table));
+      const { target } = await this.#job.link(pair.name);
+      if (equal.length > 0) await updateRecord(target, { verified: versionsOf(pair, equal) });
+    }
+    this.#job.requireNone(problems);
   }
 
   async #pauseAndFence(): Promise<void> {
-    const { execute, peers, timeoutSeconds } = this.#options;
+    const { execute, peers } = this.#options;
+    const { timeoutSeconds } = this.#job.options;
     this.#begin("pausing clients");
     try {
       await execute(
@@ -171,13 +186,16 @@ class Switch {
       await copySequences(source, target);
       const pair = facts.databases[at];
       if (pair === undefined) return;
-      await subscribe(source, target, { copiesData: false, tables: pair.source.tables });
-      await recordUnshared(source, unsharedObjectsAtSwitch(facts, pair));
+      await subscribe(source, target, { copiesData: false });
+      await updateRecord(source, {
+        unshared: unsharedObjectsAtSwitch(facts, pair),
+        verified: versionsOf(pair),
+      });
     });
     await this.#checkPgpool(facts.source.serverId, facts.target.serverId);
   }
 
-  /** The reverse publication was made from the earlier facts. */
+  /** The reverse publication and the comparison of rows used the earlier facts. */
   #requireSameTables(facts: MoveFacts): void {
     const tablesOf = ({ databases }: MoveFacts) =>
       JSON.stringify(
@@ -188,6 +206,9 @@ class Switch {
       );
     if (tablesOf(facts) !== tablesOf(this.#facts))
       throw new MoveFailed("a table or database was added or dropped during the switch");
+    const [altered] = facts.databases.flatMap(alteredTables);
+    if (altered !== undefined)
+      throw new MoveFailed(`table ${altered.name} was altered during the switch`);
   }
 
   /** Rejects if the reload failed here. Resolves to an error if some pgpool may have stayed. */
@@ -303,9 +324,7 @@ class Switch {
     this.#job.options.print(step);
   }
 
-  async #within(seconds: number, work: () => Promise<void>): Promise<void> {
-    const expire = () => this.#job.interrupt(new MoveFailed(`timed out while ${this.#step}`));
-    const timer = setTimeout(expire, seconds * 1000);
-    await work().finally(() => clearTimeout(timer));
+  #within(work: () => Promise<void>, share?: number): Promise<void> {
+    return this.#job.within(() => this.#step, work, share);
   }
 }

@@ -40,13 +40,11 @@ export function unreplicatedTables(source: DatabaseFacts, target: DatabaseFacts 
   );
 }
 
-/** Before the first copy these are all tables, so that exchanged URLs cannot fence production. */
-export function tablesToBeEmpty(source: DatabaseFacts, target: DatabaseFacts): readonly string[] {
-  const copies = byName(target);
-  const all = target.subscription === "none" ? tablesToMove(target) : [];
-  const names = [...unreplicatedTables(source, target), ...all].map(({ name }) => name);
-  return [...new Set(names)].filter((name) => copies.has(name));
-}
+/** A fenced subscriber has only copies of the source's rows, which `copy` may replace. */
+export const tablesToBeEmpty = (target: DatabaseFacts): readonly string[] =>
+  target.isFenced && target.subscription !== "none"
+    ? []
+    : tablesToMove(target).map(({ name }) => name);
 
 /** An existing schema is kept, so that the operator can load it beforehand. */
 export const needsSchema = (target: DatabaseFacts | undefined): boolean =>
@@ -56,11 +54,37 @@ export const needsSchema = (target: DatabaseFacts | undefined): boolean =>
 export const missingRoles = ({ source, target }: MoveFacts): readonly string[] =>
   source.roles.filter((role) => !target.roles.includes(role));
 
+const userTables = (database: DatabaseFacts | undefined) =>
+  database?.tables.filter((table) => !table.isExtensionDefault).map(({ name }) => name) ?? [];
+
+/** Reported alone, because other problems advise changes to a target that may be the cluster in use. */
+function directionProblems(facts: MoveFacts): readonly string[] {
+  if (facts.source.serverId === facts.target.serverId)
+    return ["The source and the target are the same server."];
+  const targetOnly = facts.targetOnly.map((each) => ({
+    ...each,
+    source: undefined,
+    populated: [],
+  }));
+  return [...facts.databases, ...targetOnly].flatMap(({ name, source, target, populated }) => {
+    if (target === undefined || target.isFenced) return [];
+    const inUse = `Database "${name}": the target may be in use, because it accepts writes and has`;
+    const hint = "Check the order of the URLs.";
+    const [table] = userTables(target);
+    if (table !== undefined && userTables(source).length === 0)
+      return `${inUse} table ${table}, while the source has no tables. ${hint} If it is correct, use --exclude-database.`;
+    return when(
+      populated.length > 0,
+      `${inUse} rows in table ${populated[0]}. ${hint} A move needs a target without rows.`,
+    );
+  });
+}
+
 /** What prevents `pgpool move copy`. */
 export function copyProblems(facts: MoveFacts): readonly string[] {
   const { source, target, databases } = facts;
-  if (source.serverId === target.serverId)
-    return ["The source and the target are the same server."];
+  const direction = directionProblems(facts);
+  if (direction.length > 0) return direction;
   const isCopying = databases.some(
     (each) => unreplicatedTables(each.source, each.target).length > 0,
   );
@@ -77,6 +101,8 @@ export function copyProblems(facts: MoveFacts): readonly string[] {
 
 /** What prevents `pgpool move switch`. */
 export function switchProblems(facts: MoveFacts): readonly string[] {
+  const direction = directionProblems(facts);
+  if (direction.length > 0) return direction;
   // The new cluster's own roles must not prevent a switch back.
   const roles = missingRoles(facts).filter(
     (role) => !administrators(facts).has(role) && !isUnsharedRole(facts, role),
@@ -91,7 +117,17 @@ export function switchProblems(facts: MoveFacts): readonly string[] {
   ];
 }
 
+export const rowProblems = (pair: DatabasePair, differing: readonly TableFacts[]) =>
+  inDatabase(
+    pair,
+    differing.map(
+      ({ name }) =>
+        `table ${name} was altered, and its rows differ on the target. Run "pgpool move copy" to copy it again.`,
+    ),
+  );
+
 const RUN_COPY = 'Run "pgpool move copy".';
+const AFTER_BYPASS = 'after "SET pgpool_move.bypass = on"';
 
 const inDatabase = ({ name }: DatabasePair, problems: readonly string[]) =>
   problems.map((problem) => `Database "${name}": ${problem}`);
@@ -142,10 +178,10 @@ function databaseProblems(pair: DatabasePair, cluster: ClusterFacts, major: numb
   return [
     ...when(
       source.hasLargeObjects,
-      "large objects are not replicated. Convert them to bytea, or remove them.",
+      "large objects are not replicated. Convert them to bytea, or use --exclude-database.",
     ),
     ...source.otherSubscriptions.map(
-      (name) => `subscription "${name}" would keep writing to the source. Drop it.`,
+      (name) => `subscription "${name}" would keep writing to the source. Disable it.`,
     ),
     ...when(
       target?.subscription === "disabled",
@@ -197,15 +233,16 @@ export function tableProblem(table: TableFacts, major: number): string | undefin
 function schemaProblems(source: DatabaseFacts, target: DatabaseFacts, major: number): string[] {
   const copies = byName(target);
   const objects = new Set([...target.objects, ...(target.unshared ?? [])]);
-  const missing = "does not exist on the target. Create it there.";
+  const missing = `does not exist on the target. Create it there, ${AFTER_BYPASS}.`;
   return [
     ...tablesToMove(source).flatMap((table) => {
       const copy = copies.get(table.name);
       if (copy === undefined) return aboutTable(table, missing);
-      if (copy.columns !== table.columns || copy.parents !== table.parents)
+      const differences = structureDifferences(table, copy);
+      if (differences.length > 0)
         return aboutTable(
           table,
-          "has other columns or another parent on the target. Alter it there.",
+          `differs in ${differences.join(", ")}. Alter it on the target, ${AFTER_BYPASS}.`,
         );
       const problem = tableProblem(copy, major);
       return problem === tableProblem(table, major)
@@ -214,6 +251,20 @@ function schemaProblems(source: DatabaseFacts, target: DatabaseFacts, major: num
     }),
     ...source.objects.filter((name) => !objects.has(name)).map((name) => `${name} ${missing}`),
   ];
+}
+
+function structureDifferences(table: TableFacts, copy: TableFacts): string[] {
+  const partsOf = ({ columns, parents }: TableFacts) =>
+    new Map([
+      ...Object.entries(columns).map(([name, type]) => [`column "${name}"`, type] as const),
+      ["parent table", parents],
+    ]);
+  const [from, to] = [partsOf(table), partsOf(copy)];
+  return [...new Set([...from.keys(), ...to.keys()])]
+    .filter((part) => from.get(part) !== to.get(part))
+    .map(
+      (part) => `${part} (source: ${from.get(part) || "none"}; target: ${to.get(part) || "none"})`,
+    );
 }
 
 function replicationProblems({ source, target }: DatabasePair): readonly string[] {

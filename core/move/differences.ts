@@ -4,11 +4,11 @@ import type { DatabaseFacts, DatabasePair, MoveFacts, Property } from "./facts.t
 
 const TYPE_NAME = String.raw`(?:"[^"]*"|\w+)(?:\.(?:"[^"]*"|\w+))?(?: varying| precision)?(?:\([-\d,]+\))?(?: with(?:out)? time zone)?(?:\[\])*`;
 const NOISE = new RegExp(
-  String.raw`('[^']*')|::${TYPE_NAME}| AS (?:"[^"]*"|\w+)|"([^"]*)"|[\s()]`,
+  String.raw`('[^']*')|::${TYPE_NAME}| AS (?:"[^"]*"|\w+)| NO INDENT\b|"([^"]*)"|[\s()]`,
   "g",
 );
 
-/** A restore moves casts and parentheses, and aliases and quoting vary by version. */
+/** A restore moves casts and parentheses, and aliases, quoting and the default NO INDENT vary by version. */
 export const normalizeExpression = (text: string): string => text.replace(NOISE, "$1$2");
 
 const ONLY_ON_TARGET = "exists only on the target. Drop it there, or create it on the source.";
@@ -100,10 +100,19 @@ function compare(
   return [...new Map([...to, ...from])]
     .flatMap(([key, property]) => {
       const [wanted, found] = [from.get(key)?.value, to.get(key)?.value];
-      return isEqual(property, wanted, found, admins) ? [] : [describe(property, wanted, found)];
+      const isIgnored =
+        hasTwoDefinitions(property, wanted, found) &&
+        facts.ignoredDefinitions.includes(property.object);
+      return isIgnored || isEqual(property, wanted, found, admins)
+        ? []
+        : [describe(property, wanted, found)];
     })
     .toSorted();
 }
+
+/** Two versions may deparse the same definition differently. */
+const hasTwoDefinitions = ({ kind }: Property, ...values: (string | undefined)[]) =>
+  kind === "expression" && !values.includes(undefined);
 
 function isEqual(
   { kind }: Property,
@@ -118,10 +127,11 @@ function isEqual(
 }
 
 function describe(
-  { object, name, kind }: Property,
+  property: Property,
   wanted: string | undefined,
   found: string | undefined,
 ): string {
+  const { object, name, kind } = property;
   const [from, to] = [wanted, found].map((value) =>
     value === undefined ? "none" : kind === "digest" ? "set" : value.replace(/\s*\n\s*/g, " "),
   );
@@ -131,5 +141,8 @@ function describe(
     name === "password" && wanted !== undefined
       ? "Set it on the target to the source's pg_authid.rolpassword."
       : "Change it on the target.";
-  return `${object} differs in ${name}${values}. ${action}`;
+  const alternative = hasTwoDefinitions(property, wanted, found)
+    ? ` If both are equivalent, add --ignore-definition '${object.replaceAll("'", "'\\''")}'.`
+    : "";
+  return `${object} differs in ${name}${values}. ${action}${alternative}`;
 }

@@ -7,8 +7,10 @@ export type TableFacts = {
   /** An extension's configuration table without any rows. */
   readonly isEmptyExtensionTable: boolean;
   readonly isUnlogged: boolean;
-  /** Names and types, sorted. */
-  readonly columns: string;
+  /** The type, NOT NULL and GENERATED of each column, by unquoted name. */
+  readonly columns: Readonly<Record<string, string>>;
+  /** Changes when the table is replaced, or a column is added, altered or dropped. */
+  readonly version: string;
   /** The tables that it is a partition of, or inherits from. */
   readonly parents: string;
   readonly identity: "default" | "nothing" | "full" | "index";
@@ -20,7 +22,6 @@ export type TableFacts = {
   readonly lacksEquality: boolean;
   /** A row-level trigger that also fires for replicated changes. */
   readonly replicaTrigger: string | undefined;
-  readonly forcesRowSecurity: boolean;
   readonly isPublished: boolean;
   readonly subscription: "none" | "copying" | "ready";
 };
@@ -45,7 +46,15 @@ export type DatabaseState = {
   readonly subscription: "none" | "disabled" | "enabled";
 };
 
-export type DatabaseFacts = DatabaseState & {
+/** What a subscriber stores about its subscription. */
+export type SubscriptionRecord = {
+  /** The roles and objects that existed on only one cluster when this database subscribed. */
+  readonly unshared: readonly string[] | undefined;
+  /** By table, the result of `versionsOf` when it was last copied or compared. */
+  readonly verified: Readonly<Record<string, string>>;
+};
+
+export interface DatabaseFacts extends DatabaseState, SubscriptionRecord {
   readonly tables: readonly TableFacts[];
   /** The OID of the publication in this database, or an empty string. */
   readonly publicationOid: string;
@@ -54,12 +63,10 @@ export type DatabaseFacts = DatabaseState & {
   /** Descriptions of the other schema objects, such as `view public.v`. */
   readonly objects: readonly string[];
   readonly properties: readonly Property[];
-  /** The roles and objects that existed on only one cluster when this database subscribed. */
-  readonly unshared: readonly string[] | undefined;
   readonly extensions: readonly string[];
   readonly hasLargeObjects: boolean;
   readonly otherSubscriptions: readonly string[];
-};
+}
 
 export type DatabasePair = {
   readonly name: string;
@@ -97,4 +104,8 @@ export type MoveFacts = {
   readonly source: ClusterFacts;
   readonly target: ClusterFacts;
   readonly databases: readonly DatabasePair[];
+  /** The databases that only the target has. Read only until a copy has fenced it. */
+  readonly targetOnly: readonly { readonly name: string; readonly target: DatabaseFacts }[];
+  /** The objects of `--ignore-definition`. */
+  readonly ignoredDefinitions: readonly string[];
 };

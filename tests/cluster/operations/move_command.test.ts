@@ -159,8 +159,19 @@ test("a table that cannot be replicated is reported before anything changes", as
     expect(report).toContain(problem);
   expect(await countOn(blue, "pg_namespace WHERE nspname = 'pgpool_move'")).toBe("0");
   await blue.sql("DROP SCHEMA bad CASCADE; SELECT lo_unlink(42)");
-  expect(await refusalOf("copy", [green, blue])).toContain("has rows on the target");
   await mustMove("check");
+});
+
+test("exchanged URLs neither change the cluster in use nor advise it", async () => {
+  await green.sql("CREATE TABLE documents (id int PRIMARY KEY)");
+  for (const step of ["check", "copy", "switch", "copy --exclude-database test"]) {
+    const report = await refusalOf(step, [green, blue]);
+    expect(report).toContain('"shop": the target may be in use');
+    expect(report.includes("has rows in table")).toBe(!step.includes("exclude"));
+    expect(report).not.toMatch(/truncate|drop|alter|still use the source/i);
+  }
+  expect(await countOn(blue, "pg_subscription")).toBe("0");
+  await green.sql("DROP TABLE documents");
 });
 
 test("a table or partition that is added after the copy works, but prevents the switch", async () => {
@@ -174,7 +185,9 @@ test("a table or partition that is added after the copy works, but prevents the 
   );
   expect(await refusalOf("switch")).toContain('"events_2" does not exist on the target');
   await green.sql(`${BYPASS} CREATE TABLE events_2 (LIKE events INCLUDING ALL)`);
-  expect(await refusalOf("switch")).toContain('"events_2" has other columns or another parent');
+  expect(await refusalOf("switch")).toContain(
+    '"events_2" differs in parent table (source: public.events; target: none)',
+  );
   await green.sql(`${BYPASS} DROP TABLE events_2; ${partition}`);
   expect(await refusalOf("switch")).toContain('"events_2" is not replicated');
   await mustMove("copy");

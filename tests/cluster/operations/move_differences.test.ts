@@ -44,6 +44,10 @@ const SCHEMA = `CREATE EXTENSION citext; CREATE EXTENSION pg_stat_statements;
   CREATE UNIQUE INDEX once ON secret (lower(name)) WHERE name IN ('a', 'b');
   ALTER TABLE secret ENABLE ROW LEVEL SECURITY;
   CREATE POLICY own ON secret TO app, staff USING (name = (SELECT current_user) AND id IN (SELECT 1 FROM secret s GROUP BY s.name));
+  CREATE TABLE accounts (id int PRIMARY KEY, n int, body xml CHECK (xmlserialize(content body AS text) <> ''));
+  CREATE TABLE orders (id int PRIMARY KEY REFERENCES accounts ON DELETE CASCADE, at timestamptz NOT NULL);
+  INSERT INTO accounts VALUES (1, 1), (2, 2); INSERT INTO orders VALUES (1, now());
+  ALTER TABLE orders OWNER TO staff; REVOKE INSERT ON orders FROM staff;
   CREATE POLICY wide ON secret USING (true);
   CREATE VIEW visible WITH (security_barrier) AS SELECT id FROM secret;
   CREATE TABLE json.events (id serial PRIMARY KEY, secret int REFERENCES secret) PARTITION BY HASH (id);
@@ -113,7 +117,7 @@ afterAll(() => scope.close());
 const urlOf = ({ host, port }: Postgres) => `postgres://${superuser}@${host}:${port}`;
 const argvOf = (step: string, from: Postgres, to: Postgres): [string, ...string[]] => [
   pgpool.argv[0],
-  ...["move", step, urlOf(from), urlOf(to)],
+  ...["move", ...step.split(/ (?=--)/), urlOf(from), urlOf(to)],
   ...["-h", pgpool.host, "-p", String(pgpool.pcpPort), "-U", "admin"],
 ];
 const environment = () => ({ PGBIN: green.install.bin, PCPPASSFILE: join(pgpool.dir, "pcppass") });
@@ -146,6 +150,7 @@ test("the switch succeeds after the same changes on the target, and so does the 
   for (const change of Object.keys(CHANGES)) await green.sql(`${BYPASS} ${change}`);
   const hash = await blue.value("SELECT rolpassword FROM pg_authid WHERE rolname = 'app'");
   await green.sql(`ALTER ROLE app PASSWORD '${hash}'`);
+  await alterBoth("ALTER TABLE orders ADD note text DEFAULT 'none'");
   await mustMove("switch");
   await mustMove("check", green, blue);
   await green.sql("DROP ROLE gone");
@@ -153,6 +158,63 @@ test("the switch succeeds after the same changes on the target, and so does the 
     "Role gone exists only on the target",
   );
   await blue.sql("DROP ROLE gone");
+});
+
+async function alterBoth(sql: string): Promise<void> {
+  for (const server of [green, blue]) await server.sql(`${BYPASS} ${sql}`);
+}
+
+test("a table whose values were changed by DDL is refused until it is copied again", async () => {
+  const rows = (server: Postgres) =>
+    server.sql("SELECT id, n, token, extract(epoch FROM added) FROM accounts ORDER BY id");
+  pgpool.writeFiles({ backend_port0: blue.port });
+  await alterBoth("ALTER TABLE accounts ADD token uuid DEFAULT gen_random_uuid()");
+  await alterBoth("ALTER TABLE accounts ADD added timestamptz DEFAULT now()");
+  expect((await move("switch", green, blue)).stderr).toContain(
+    '"accounts" was altered, and its rows differ',
+  );
+  await mustMove("copy", green, blue);
+  expect(await rows(blue)).toEqual(await rows(green));
+  expect(await blue.value("SELECT count(*) FROM orders")).toBe("1");
+  // Neither leaves a difference in the schemas.
+  await green.sql("ALTER TABLE accounts DROP n, ADD n int");
+  await blue.sql(`${BYPASS} ALTER TABLE orders ALTER at TYPE timestamptz USING at + '1 day'`);
+  expect((await move("check", green, blue)).stderr).toMatch(
+    /"accounts" was altered.*"orders" was altered/s,
+  );
+  await mustMove("copy", green, blue);
+  expect(await rows(blue)).toEqual(await rows(green));
+});
+
+test("a column with a constant default needs no copy, also during writes", async () => {
+  await alterBoth("ALTER TABLE accounts ADD note text, ADD visits int NOT NULL DEFAULT 0");
+  const checked = move("check", green, blue);
+  while (Bun.peek.status(checked) === "pending")
+    await green.sql("UPDATE accounts SET visits = visits + 1");
+  expect(await checked).toMatchObject({
+    code: 0,
+    stdout: expect.stringContaining("comparing the rows"),
+  });
+});
+
+test("check names a differing column, and reports a failing subscription", async () => {
+  await green.sql("ALTER TABLE orders ALTER at DROP NOT NULL; INSERT INTO orders VALUES (2)");
+  expect((await move("check", green, blue)).stderr).toMatch(
+    /differs in column "at" .*NOT NULL.*pgpool_move.bypass/,
+  );
+  await green.sql("DELETE FROM orders WHERE id = 2; ALTER TABLE orders ALTER at SET NOT NULL");
+  expect((await move("check", green, blue)).stderr).toMatch(
+    /replication is failing.*apply worker/s,
+  );
+  await alterBoth("ALTER TABLE orders ALTER at DROP NOT NULL");
+});
+
+test("an equivalent definition can be accepted", async () => {
+  const option = ["--ignore-definition", "constraint positive on public.orders"];
+  await green.sql("ALTER TABLE orders ADD CONSTRAINT positive CHECK (id > 0)");
+  await blue.sql(`${BYPASS} ALTER TABLE orders ADD CONSTRAINT positive CHECK (0 < id)`);
+  expect((await move("check", green, blue)).stderr).toContain(`${option[0]} '${option[1]}'`);
+  await mustMove(`check ${option.join("=")}`, green, blue);
 });
 
 test("without its synchronous standby, the old cluster receives changes but is refused as a target", async () => {

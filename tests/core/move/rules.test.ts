@@ -45,7 +45,7 @@ test("both clusters must be able to publish and to subscribe", () => {
   });
   const source = {
     ...state(false, "none"),
-    ...{ publicationOid: "", subscribedOid: "", properties: [], unshared: undefined },
+    ...{ publicationOid: "", subscribedOid: "", properties: [], unshared: undefined, verified: {} },
     ...{ tables: [], objects: [], extensions: [], hasLargeObjects: false, otherSubscriptions: [] },
   };
   const problems = copyProblems({
@@ -55,6 +55,8 @@ test("both clusters must be able to publish and to subscribe", () => {
       publisherCapacity: [{ parameter: "max_replication_slots", free: 0 }],
     }),
     databases: ["one", "two"].map((name) => ({ name, source, target: undefined, populated: [] })),
+    targetOnly: [],
+    ignoredDefinitions: [],
   });
   expect(problems).toEqual([
     "Increase max_worker_processes on the source by at least 1.",
