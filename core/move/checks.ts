@@ -51,8 +51,11 @@ export const needsSchema = (target: DatabaseFacts | undefined): boolean =>
   target === undefined ||
   (!target.isPrepared && target.tables.every(({ isExtensionDefault }) => isExtensionDefault));
 
-export const missingRoles = ({ source, target }: MoveFacts): readonly string[] =>
-  source.roles.filter((role) => !target.roles.includes(role));
+/** The new cluster's own roles are not needed to go back. */
+export const missingRoles = (facts: MoveFacts): readonly string[] =>
+  facts.source.roles.filter(
+    (role) => !facts.target.roles.includes(role) && !isUnsharedRole(facts, role),
+  );
 
 const userTables = (database: DatabaseFacts | undefined) =>
   database?.tables.filter((table) => !table.isExtensionDefault).map(({ name }) => name) ?? [];
@@ -103,10 +106,7 @@ export function copyProblems(facts: MoveFacts): readonly string[] {
 export function switchProblems(facts: MoveFacts): readonly string[] {
   const direction = directionProblems(facts);
   if (direction.length > 0) return direction;
-  // The new cluster's own roles must not prevent a switch back.
-  const roles = missingRoles(facts).filter(
-    (role) => !administrators(facts).has(role) && !isUnsharedRole(facts, role),
-  );
+  const roles = missingRoles(facts).filter((role) => !administrators(facts).has(role));
   return [
     ...copyProblems(facts),
     ...roles.map((role) => `Role "${role}" does not exist on the target. ${RUN_COPY}`),

@@ -210,7 +210,7 @@ test("check names a differing column, and reports a failing subscription", async
 });
 
 test("an equivalent definition can be accepted", async () => {
-  const option = ["--ignore-definition", "constraint positive on public.orders"];
+  const option = ["--ignore-definition", "table constraint positive on public.orders"];
   await green.sql("ALTER TABLE orders ADD CONSTRAINT positive CHECK (id > 0)");
   await blue.sql(`${BYPASS} ALTER TABLE orders ADD CONSTRAINT positive CHECK (0 < id)`);
   expect((await move("check", green, blue)).stderr).toContain(`${option[0]} '${option[1]}'`);
