@@ -1,5 +1,6 @@
 /** Internal queries work on the oldest supported PostgreSQL. */
 import { afterAll, beforeAll, expect } from "bun:test";
+import { USAGE_SQL } from "../../../proxy/pool/shared/connections/server_headroom.ts";
 import {
   cString,
   eventually,
@@ -73,6 +74,12 @@ for (const config of [
     expect(await valuesOn([primary, replica], "SELECT count(*) FROM t")).toEqual(["0", "0"]);
   });
 }
+
+oldestTest("the periodic check of connection limits runs", async () => {
+  await primary.sql("CREATE DATABASE limited CONNECTION LIMIT 1");
+  const [row = {}] = await primary.sql(USAGE_SQL, "limited");
+  expect(Object.values(row)).toEqual([expect.stringMatching(/^database \d+ 1 1$/)]);
+});
 
 oldestTest("a pooled connection rejects a user who may no longer log in", async () => {
   await using own = new Scope();

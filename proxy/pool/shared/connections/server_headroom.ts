@@ -21,7 +21,7 @@ const UNSUPPORTED_INTERVAL_MS = 600_000;
  * The limits that are nearly reached. Only authenticated sessions have a role and a database, so
  * connections without credentials do not count. backend_type is hidden for other roles.
  */
-const USAGE_SQL = `WITH sessions AS (SELECT usesysid, datid FROM pg_stat_get_activity(NULL)
+export const USAGE_SQL = `WITH sessions AS (SELECT usesysid, datid FROM pg_stat_get_activity(NULL)
     WHERE usesysid IS NOT NULL AND datid IS NOT NULL
       AND coalesce(backend_type, 'client backend') = 'client backend')
   SELECT string_agg(concat_ws(' ', scope, id, allowed, used), ',') FROM (
@@ -30,7 +30,7 @@ const USAGE_SQL = `WITH sessions AS (SELECT usesysid, datid FROM pg_stat_get_act
         - coalesce(current_setting('reserved_connections', true)::int, 0), count(*) FROM sessions
     UNION ALL SELECT 'role', oid, rolconnlimit, count(*) FROM sessions JOIN pg_roles ON oid = usesysid
       WHERE rolconnlimit >= 0 AND NOT rolsuper GROUP BY 2, 3
-    UNION ALL SELECT 'database', oid, datconnlimit, count(*) FROM sessions JOIN pg_database ON oid = datid
+    UNION ALL SELECT 'database', datid, datconnlimit, count(*) FROM sessions JOIN pg_database d ON d.oid = datid
       WHERE datconnlimit >= 0 GROUP BY 2, 3
   ) AS limits (scope, id, allowed, used) WHERE used >= allowed * ${NEARLY_FULL}`;
 
