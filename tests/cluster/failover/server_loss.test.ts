@@ -205,16 +205,22 @@ describe("pg_terminate_backend", () => {
 
 describe("pg_terminate_backend on a standby", () => {
   /** All reads, and so pg_backend_pid(), are the standby's. */
-  const readingThere = (own: Scope) =>
-    Pgpool.create(own, {
+  async function readingThere(own: Scope) {
+    const pgpool = await Pgpool.create(own, {
       backends: [primary, standby].map(({ host, port }, weight) => ({ host, port, weight })),
       config: { num_init_children: 8, sr_check_user: monitor, failover_on_backend_error: false },
     });
+    // A standby gets reads only once it is known to replicate the primary.
+    await eventually(
+      () => pgpool.sql("SELECT inet_server_port() AS port"),
+      ([row]) => row?.["port"] === String(standby.port),
+    );
+    return pgpool;
+  }
 
   test("terminates the session with that PID, idle or reading", async () => {
     await using own = new Scope();
     const pgpool = await readingThere(own);
-    await pgpool.untilServing();
     const long = "SELECT count(*) FROM generate_series(1, 1e6) a, generate_series(1, 1e6) b";
     for (const sql of [undefined, long]) {
       const client = await pgpool.loginAllNodes(login, 60_000);
@@ -240,7 +246,6 @@ describe("pg_terminate_backend on a standby", () => {
   test("is distinguished from a standby shutdown, which does not affect idle sessions", async () => {
     await using own = new Scope();
     const pgpool = await readingThere(own);
-    await pgpool.untilServing();
     const client = await pgpool.loginAllNodes(login, 60_000);
     const portOf = async () => {
       const [{ port } = {}] = await client.rows("SELECT inet_server_port() AS port");
