@@ -191,6 +191,10 @@ export class ClientState implements PooledState {
     this.fit.setBlock(staysMovable, log);
   }
 
+  onSettingsSkipped(analysis: StatementAnalysis): void {
+    this.fit.onSettingsSkipped(analysis);
+  }
+
   /** Defined if that statement would see another client's state on the connection. */
   conflictOn(connection: ConnectionState): PgpoolError | undefined {
     return this.mode === "session" ? undefined : this.fit.conflictOn(connection);

@@ -52,6 +52,8 @@ export class ConnectionFit {
   readonly #client: Client;
   /** What a connection of the client's own would have. */
   #defined = new DefinedSettings();
+  /** Those of `#defined` that only one execution has assigned. */
+  #assignedOnce: Set<SettingName> | undefined;
   /** Whether the client's SQL reads settings by a computed name. */
   #readsAll = false;
   /** The statement that waits to be sent, and what its SQL does. */
@@ -331,6 +333,12 @@ export class ConnectionFit {
     if (this.#unscanned.length < UNSCANNED_MAX) this.#unscanned.push(analysis);
   }
 
+  /** Undoes `record` for the settings that nothing else has defined. */
+  onSettingsSkipped({ settingChanges }: StatementAnalysis): void {
+    for (const { name } of settingChanges)
+      if (this.#assignedOnce?.delete(name)) this.#defined.delete(name);
+  }
+
   #recordRead(analysis: StatementAnalysis): void {
     if (this.#blockCount === 0 || this.#isAlone || analysis.writes.length > 0) return;
     this.#reads ??= new Set();
@@ -358,7 +366,11 @@ export class ConnectionFit {
   #define({ backend, definedSettings }: ConnectionState, name: SettingName): void {
     const { customSettings, engine } = this.#client.pool;
     const isNew = !this.#defined.has(name) && !customSettings.predefined.includes(name);
-    if (isNew) this.#recordLookups();
+    if (isNew) {
+      this.#recordLookups();
+      this.#assignedOnce ??= new Set();
+      this.#assignedOnce.add(name);
+    } else this.#assignedOnce?.delete(name);
     const isUsedUp = isNew && !definedSettings.has(name) && this.#isUnguarded(backend.node, name);
     if (isUsedUp && customSettings.onConnectionUsedUp(engine.steadyClock())) this.#logChurn(name);
     this.#defined.add(name);

@@ -22,6 +22,10 @@ export class DefinedSettings {
     this.names = [...this.names, this.names.length < SETTINGS_MAX ? name : undefined];
   }
 
+  delete(name: SettingName): void {
+    this.names = this.names.filter((each) => each !== name);
+  }
+
   addSettings(settings: SessionSettings): void {
     if (settings === this.#lastAdded) return;
     this.#lastAdded = settings;

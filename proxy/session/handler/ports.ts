@@ -142,6 +142,8 @@ export interface PooledConnections {
    * change its connection afterwards. `log`: what the block would replay there.
    */
   setBlock?(staysMovable: boolean, log: readonly StatementText[] | undefined): void;
+  /** The statement has returned no row, so it has not evaluated its set_config() calls. */
+  onSettingsSkipped?(analysis: StatementAnalysis): void;
   /** False if the statement should get another connection than the one that the client has. */
   isSuitable?(link: NodeLink): boolean;
   /** The error for the statement, if it would see another client's state on the acquired connection. */

@@ -310,6 +310,36 @@ describe("a custom setting that the client never made is undefined", () => {
     },
   );
 
+  test.each(["simple", "extended", "separate Parse"] as const)(
+    "a lookup that finds no row makes no setting: %s",
+    async (protocol) => {
+      const { session, scanned } = await databaseWith(
+        `${schema}; CREATE TABLE members AS SELECT 'ann' AS name`,
+      );
+      await scanned();
+      const logIn = (name: string) =>
+        `SELECT set_config('app.author', name, true) FROM members WHERE name = '${name}'`;
+      const last = `${write}, inet_client_port()`;
+      const ports = new Set();
+      for (let round = 0; round < 6; round++)
+        for (const [expected, ...statements] of [
+          ["ann", logIn("ann")],
+          [null, logIn("nobody")],
+          [null, lookup, logIn("nobody"), lookup],
+          ["ann", logIn("ann"), logIn("nobody")],
+          ["ann", logIn("nobody"), logIn("ann")],
+          ["ann", signIn, logIn("nobody")],
+          ["ann", "SELECT FROM members WHERE set_config('app.author', name, true) = ''"],
+        ] as [string | null, ...string[]][]) {
+          const block = ["BEGIN", ...statements, last, "COMMIT"];
+          const [author, port] = await session((client) => outcomeIn(protocol, client, block));
+          expect([statements, author]).toEqual([statements, expected]);
+          if (statements.every((sql) => !sql.startsWith("SELECT FROM"))) ports.add(port);
+        }
+      expect(ports.size).toBeLessThan(12);
+    },
+  );
+
   test("a block does not leave its connection after a read that has written", async () => {
     const { run, session, scanned, direct } = await databaseWith(`${schema};
       CREATE TABLE visits (); CREATE VIEW page AS SELECT 1 AS id;

@@ -263,6 +263,10 @@ export class ClientLeases
     this.state.setBlock(staysMovable, log);
   }
 
+  onSettingsSkipped(analysis: StatementAnalysis): void {
+    this.state.onSettingsSkipped(analysis);
+  }
+
   isSuitable({ id }: NodeLink): boolean {
     return this.#leases[id]?.isSuitable !== false;
   }

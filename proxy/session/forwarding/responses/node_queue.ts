@@ -2,6 +2,9 @@
 import { BACKEND } from "../../../../core/wire/codes.ts";
 import type { NodeLink, PendingResponse, ResponseKind } from "../../protocol/pending_response.ts";
 
+const SPACE = 0x20;
+const ZERO = 0x30;
+
 /** The node's current pending response. Skips Syncs ignored by COPY, which get no response. */
 export function headOf(link: NodeLink): PendingResponse | undefined {
   let pending = link.queue.peek();
@@ -36,6 +39,7 @@ export function trackResponse(
       break;
     case BACKEND.CommandComplete:
       pending.completed++;
+      pending.hasNoRows = bytes[end - 3] === SPACE && bytes[end - 2] === ZERO;
       break;
     case BACKEND.ParameterDescription:
     case BACKEND.RowDescription:

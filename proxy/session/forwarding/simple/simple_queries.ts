@@ -297,7 +297,7 @@ export class SimpleQueries {
     const pending = responses.expect("Query", link, analysis);
     pending.joinsWork = joinsWork;
     if (isLogged(target.use) && bytes !== undefined)
-      block.replayLog?.expect(
+      block.expectLogged(
         { ...statement, messages: replayOfQuery(bytes.subarray(at, end)) },
         pending,
       );

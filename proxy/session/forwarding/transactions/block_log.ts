@@ -46,8 +46,8 @@ export class BlockLog {
   #size = 0;
   hasSavepoint = false;
   hasComputedSettings = false;
-  /** Local settings whose values only the block's server knows. */
-  #computed: Set<string> | undefined;
+  /** Local settings whose values only the block's server knows, and whether their statement had no row. */
+  #computed: Map<string, boolean> | undefined;
 
   constructor(begin: StatementText) {
     this.begin = begin;
@@ -63,24 +63,33 @@ export class BlockLog {
   }
 
   /** Call when the statement is sent. It is logged once it has succeeded. */
-  expect(entry: LogEntry, pending: PendingResponse): void {
+  expect(
+    entry: LogEntry,
+    pending: PendingResponse,
+    onNoRows: (analysis: StatementAnalysis) => void,
+  ): void {
     this.#count++;
     this.#size += entry.messages.length;
     const { analysis } = entry;
     const isComputed = computesSettings(analysis);
     this.hasSavepoint ||= analysis.statement.kind === "transaction";
     this.hasComputedSettings ||= isComputed;
-    pending.onSuccess = () => (isComputed ? this.#addComputed(analysis) : this.entries.push(entry));
+    pending.onSuccess = ({ hasNoRows }) => {
+      if (!isComputed) this.entries.push(entry);
+      else this.#addComputed(analysis, hasNoRows);
+      if (isComputed && hasNoRows) onNoRows(analysis);
+    };
   }
 
-  #addComputed({ settingChanges }: StatementAnalysis): void {
-    this.#computed ??= new Set();
-    for (const { name = "" } of settingChanges) this.#computed.add(name);
+  #addComputed({ settingChanges }: StatementAnalysis, hasNoRows: boolean): void {
+    this.#computed ??= new Map();
+    for (const { name = "" } of settingChanges)
+      this.#computed.set(name, hasNoRows && this.#computed.get(name) !== false);
   }
 
   /** Expressions for the values of the computed settings, in a form that every encoding keeps. */
   get computedValuesSql(): readonly string[] {
-    return [...(this.#computed ?? [])].map((name) => {
+    return [...(this.#computed ?? [])].map(([name]) => {
       const value = `pg_catalog.current_setting('${name}', true)`;
       return `pg_catalog.encode(pg_catalog.convert_to(${value}, ${DATABASE_ENCODING}), 'hex')`;
     });
@@ -91,9 +100,10 @@ export class BlockLog {
     values: readonly (string | null)[],
     analyze: (sql: string) => StatementAnalysis,
   ): void {
-    for (const [index, name] of [...(this.#computed ?? [])].entries()) {
+    for (const [index, [name, hadNoRows]] of [...(this.#computed ?? [])].entries()) {
       const hex = values[index];
-      if (typeof hex !== "string") continue;
+      // Without a row, an empty value is what another client has left on the connection.
+      if (typeof hex !== "string" || (hadNoRows && hex === "")) continue;
       const value = `pg_catalog.convert_from(pg_catalog.decode('${hex}', 'hex'), ${DATABASE_ENCODING})`;
       const sql = `SELECT pg_catalog.set_config('${name}', ${value}, true)`;
       this.entries.push({ sql, analysis: analyze(sql), messages: runMessages(sql) });

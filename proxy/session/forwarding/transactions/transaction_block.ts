@@ -16,7 +16,7 @@ import { mayTakeSnapshot } from "../../../routing/snapshot_routing.ts";
 import type { BlockDefaults } from "../../handler/ports.ts";
 import { beginsTransaction, maySetTransactionMode } from "../../protocol/effects.ts";
 import { transactionFailed } from "../../protocol/messages.ts";
-import type { NodeLink } from "../../protocol/pending_response.ts";
+import type { NodeLink, PendingResponse } from "../../protocol/pending_response.ts";
 import { IDLE, IN_TRANSACTION } from "../../protocol/pending_response.ts";
 import { isCancellation } from "../../protocol/server_frames.ts";
 import { mayEnd } from "../../protocol/transaction_ends.ts";
@@ -26,7 +26,7 @@ import type { SessionNodes } from "../dispatch/nodes.ts";
 import type { Segment } from "../extended/segment.ts";
 import { sendAbort, sendSync } from "../internal_queries/internal_sends.ts";
 import type { SessionCore } from "../session_core.ts";
-import { BlockLog } from "./block_log.ts";
+import { BlockLog, type LogEntry } from "./block_log.ts";
 import type { BlockReplayContext, Follower } from "./block_replay.ts";
 import { expectReplayed, mayFollowReplay, sendReplay, sendRollback } from "./block_replay.ts";
 import { BlockTimers } from "./block_timers.ts";
@@ -299,6 +299,14 @@ export class TransactionBlock implements BlockLocation {
     const { cache, transaction } = this.#session;
     this.#hasUnseenRead ||= cache?.takeUnseen() === true;
     return this.#hasUnseenRead && transaction.isOpen && transaction.pendingBoundary !== "end";
+  }
+
+  /** Call when a statement that a move must repeat is sent. */
+  expectLogged(entry: LogEntry, pending: PendingResponse): void {
+    this.replayLog?.expect(entry, pending, (analysis) => {
+      // A block that can no longer move keeps the empty value, instead of failing on it.
+      if (this.isReplayable) this.#session.ports.leases?.onSettingsSkipped?.(analysis);
+    });
   }
 
   /** Call when a statement is sent for execution. */
