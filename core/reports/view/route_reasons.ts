@@ -123,7 +123,7 @@ export const REASON_TEXTS: { readonly [R in RouteReason | ProxyReason]: string }
   one_snapshot: "The transaction uses a single snapshot, so it stays on the primary or main node.",
   primary_only: "It works correctly only on the primary.",
   open_on_primary:
-    "It must run in its transaction block, which needs the primary, as for an open portal.",
+    "It must run in its transaction block, which has an open portal or table locks on the primary.",
   exclusive_lock:
     "The transaction may hold an ACCESS EXCLUSIVE lock, for which the read would wait on a standby.",
   unreadable_catalogs: "The catalog lookup for its tables failed or is not permitted.",
