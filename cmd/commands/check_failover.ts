@@ -9,10 +9,10 @@ import {
 } from "../../core/failover/diagnosis/failover_coverage.ts";
 import type { FailoverServer } from "../../core/failover/diagnosis/failover_server.ts";
 import {
-  WAL_STALL_HINT,
-  WalStallDetector,
-  walStallMessage,
-} from "../../core/failover/primary/wal_stall.ts";
+  WAL_HANG_HINT,
+  WalHangDetector,
+  walHangMessage,
+} from "../../core/failover/primary/wal_hang.ts";
 import { STUCK_PROMOTION_HINT } from "../../core/failover/promotion/promotion_limits.ts";
 import { slotAdvice } from "../../core/failover/replication/slot_faults.ts";
 import type { SlotServer } from "../../core/failover/replication/slots.ts";
@@ -41,7 +41,7 @@ import {
 import { checkReplay } from "./check_replay.ts";
 
 type CheckedServer = FailoverServer &
-  SlotServer & { readonly isWalStalled: boolean; readonly isPromotionPending: boolean };
+  SlotServer & { readonly isWalHung: boolean; readonly isPromotionPending: boolean };
 
 const QUERY_TIMEOUT_MS = 10_000;
 const WAL_POLL_MS = 100;
@@ -84,7 +84,7 @@ async function checkPromotion(deps: ProbeDeps): Promise<readonly Advice[]> {
   return [
     ...pending,
     ...failures,
-    ...servers.filter(({ isWalStalled }) => isWalStalled).map(walStallAdvice),
+    ...servers.filter(({ isWalHung }) => isWalHung).map(walHangAdvice),
     ...(await checkReplicationLogins(deps, servers)),
     ...assessFailover(deps.config(), servers),
     ...checkSlots(deps.config(), servers),
@@ -97,15 +97,15 @@ const pendingPromotionAdvice = ({ node }: CheckedServer): Advice => ({
   fix: STUCK_PROMOTION_HINT,
 });
 
-const walStallAdvice = ({ node }: CheckedServer): Advice => ({
+const walHangAdvice = ({ node }: CheckedServer): Advice => ({
   impact: "outage",
-  message: walStallMessage(node),
-  fix: WAL_STALL_HINT,
+  message: walHangMessage(node),
+  fix: WAL_HANG_HINT,
 });
 
 /** Waits only while a WAL write is in progress and the flush position stays the same. */
-async function detectWalStall(backend: Backend): Promise<boolean> {
-  const detector = new WalStallDetector();
+async function detectWalHang(backend: Backend): Promise<boolean> {
+  const detector = new WalHangDetector();
   const first = await queryWalActivity(backend);
   for (let sample = first; sample.isWritingWal && sample.lsn === first.lsn;) {
     if (detector.update(sample, performance.now())) return true;
@@ -201,7 +201,7 @@ async function readServer(backend: Backend): Promise<CheckedServer | Advice> {
     syncNames,
     syncBlocker,
     isSyncManaged: isSyncManaged === "t",
-    isWalStalled: primaryInfo !== undefined && (await detectWalStall(backend)),
+    isWalHung: primaryInfo !== undefined && (await detectWalHang(backend)),
     isPromotionPending:
       report.inRecovery && report.mayDisconnect === true && (await hasPendingPromotion(backend)),
     switchover: report.mayDisconnect ? await queryServer(backend) : undefined,

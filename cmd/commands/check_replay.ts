@@ -2,7 +2,7 @@
 import { isUsed } from "../../core/config/schema.ts";
 import type { Advice } from "../../core/failover/diagnosis/diagnosis.ts";
 import { describeFault } from "../../core/failover/diagnosis/faults.ts";
-import { stallAdvice } from "../../core/failover/diagnosis/replay_stall.ts";
+import { stuckReplayAdvice } from "../../core/failover/diagnosis/stuck_replay.ts";
 import { replayPause } from "../../core/failover/replication/paused_replay.ts";
 import { isInRecovery, srCheckLogin } from "../../proxy/failover/health/probes.ts";
 import { queryReplayState } from "../../proxy/failover/replication/replay_monitor.ts";
@@ -21,16 +21,17 @@ export async function checkReplay(deps: ProbeDeps): Promise<readonly Advice[]> {
       backend,
       inRecovery: await isInRecovery(server),
       state: await queryReplayState(server),
-      stall: await queryStuckReplay(server, limit.signal),
+      stuck: await queryStuckReplay(server, limit.signal),
     })).catch(() => []),
   );
   // The login checks report the servers that fail.
   const servers = (await Promise.all(queries)).flat();
   const primary = servers.find(({ inRecovery }) => !inRecovery);
-  return servers.flatMap(({ backend, state, stall }): readonly Advice[] => {
+  return servers.flatMap(({ backend, state, stuck }): readonly Advice[] => {
     const pause = replayPause(state, primary?.state);
     const mayBePromoted = backend.failover_priority !== 0;
-    if (pause === undefined) return stall ? [stallAdvice(backend.id, stall, mayBePromoted)] : [];
+    if (pause === undefined)
+      return stuck ? [stuckReplayAdvice(backend.id, stuck, mayBePromoted)] : [];
     const { cause, hint: fix } = pause;
     return [
       { ...describeFault({ kind: "replay_paused", node: backend.id, cause, mayBePromoted }), fix },

@@ -77,7 +77,7 @@ import { noStatusStore, readText, statusStore } from "./process/status_store.ts"
 import { type ObservedCluster, TimelineStore } from "./process/timeline_store.ts";
 import { UncleanStopTracker } from "./process/unclean_stop.ts";
 import { sharedResults, warnOfUnusedCache } from "./shared_cache.ts";
-import { watchStalls } from "./stall_watch.ts";
+import { watchSlowStatements } from "./slow_statement_watch.ts";
 import { openTransport } from "./transport.ts";
 import { AllClients } from "./upgrade/all_clients.ts";
 import type { Predecessor } from "./upgrade/predecessor.ts";
@@ -621,7 +621,7 @@ class Server {
       if (!control.stopping) await clients.start();
       if (!control.stopping) {
         components.uncleanStop.start();
-        void watchStalls(clients, cluster.locks);
+        void watchSlowStatements(clients, cluster.locks);
         sockets.clients.serve((client) => clients.accept(client));
         http.phase = "serving";
         if (predecessor === undefined) void sdNotify("READY=1", log);

@@ -82,7 +82,7 @@ export type BackendNode = {
   /** It has no health checks, and does not respond to the probes after a connection failure. */
   readonly isUnreachable?: true | undefined;
   /** It is the primary, and its WAL writes hang. Only monitored with built-in promotion. */
-  readonly isWalStalled?: boolean;
+  readonly isWalHung?: boolean;
   /** The result of the last streaming replication check, if it was bad. Only for reports. */
   readonly checkFault?: "check_failed" | "not_streaming" | "second_primary" | undefined;
   /** The error of the last check that failed. */

@@ -182,7 +182,7 @@ export class CheckQueue {
     }
     const hasNewPlan = entry.approval.endCheck(verdict, generation, now);
     if (hasNewPlan) entry.shared.expire();
-    // Another generic plan for the slow execution's tenant shows that no plan suits all.
+    // Another generic plan for the slow execution's tenant shows that no plan is good for all.
     if (sample.isSlow && (hasNewPlan || verdict === "plan_not_bounded"))
       suspend(entry, "plan_not_bounded", now);
   }

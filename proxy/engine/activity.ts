@@ -6,7 +6,7 @@ import { replicationOf } from "./login_view.ts";
 import { waitingClients } from "./waiting_clients.ts";
 
 /** The clock advances once a second, so this is one to two seconds without a response. */
-const STALL_MS = 1500;
+const SLOW_MS = 1500;
 
 export function activityCounters({
   clients,
@@ -17,15 +17,15 @@ export function activityCounters({
 }: Engine): ActivityCounters {
   let active = 0;
   let waiting = waitingClients(clients).length;
-  let newestStallMs = Number.POSITIVE_INFINITY;
+  let newestSlowMs = Number.POSITIVE_INFINITY;
   for (const client of clients.inSession) {
     const { session, leases, wait } = client;
     if (!session.busy || wait !== undefined) continue;
     if (leases?.isWaiting) waiting++;
     else active++;
-    const stalledMs = coarseNow - client.idle.lastReceivedAt - STALL_MS;
-    if (stalledMs >= 0 && client.cluster === cluster && replicationOf(client.request) === undefined)
-      newestStallMs = Math.min(newestStallMs, stalledMs);
+    const slowMs = coarseNow - client.idle.lastReceivedAt - SLOW_MS;
+    if (slowMs >= 0 && client.cluster === cluster && replicationOf(client.request) === undefined)
+      newestSlowMs = Math.min(newestSlowMs, slowMs);
   }
   const traffic = [...meters.databases.values()];
   const nodes = cluster.state.nodes.map(({ id }) => cluster.counters.of(id));
@@ -41,7 +41,7 @@ export function activityCounters({
     requests: copyOf(meters.requests),
     overhead: copyOf(meters.overhead),
     clients: { connected: clients.count, active, waiting },
-    newestStallMs: Number.isFinite(newestStallMs) ? newestStallMs : undefined,
+    newestSlowMs: Number.isFinite(newestSlowMs) ? newestSlowMs : undefined,
   };
 }
 

@@ -39,7 +39,7 @@ function* heldConnections(clusters: Iterable<ClusterEngine>) {
       // Waiters are not required: they may be in another pool under the same limit, or be rejected.
       if (
         pool.connections.leasedCount === 0 ||
-        !(pool.capacity.isExhausted || pool.waiters.isStalled)
+        !(pool.capacity.isExhausted || pool.waiters.hasLongWait)
       )
         continue;
       const id = { server: server?.key, node, database: pools.name, user: pools.user };

@@ -238,7 +238,7 @@ export class ControlPlane implements ClusterControl, EngineControl {
         void this.#failover.request(request, { confirmed: true });
       },
       reportWaitReason: (why) => controller.setPromotionWaitReason(why),
-      reportWalStall: (node, isWalStalled) => controller.report(node, { isWalStalled }),
+      reportWalHang: (node, isWalHung) => controller.report(node, { isWalHung }),
       // No retries, since the old primary must be probed again before another attempt.
       fence: (lost, nextPrimary) =>
         this.#runScript(fenceCommand(deps.config(), lost, nextPrimary), { triesMax: 1 }),

@@ -47,7 +47,7 @@ export type NodeReport = Pick<
   | "noLoadBalance"
   | "isUnhealthy"
   | "isUnreachable"
-  | "isWalStalled"
+  | "isWalHung"
   | "checkFault"
   | "checkError"
   | "replayPause"

@@ -42,7 +42,7 @@ export class CurrentControlPlane implements ClusterControl, EngineControl {
 
   readonly locks: Pick<LockMonitor, "check" | "tick"> = {
     check: () => this.#current.locks.check(),
-    tick: (stallMs) => this.#current.locks.tick(stallMs),
+    tick: (newestSlowMs) => this.#current.locks.tick(newestSlowMs),
   };
 
   readonly monitorConnections: Pick<MonitorConnections, "query"> = {

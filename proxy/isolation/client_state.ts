@@ -18,7 +18,7 @@ import { createsInTemp, ISOLATION, type SessionSettings } from "../server/sessio
 import type { NodeStatementLabel, PooledState, Restoration } from "../session/handler/ports.ts";
 import type { Session } from "../session/session.ts";
 import type { StatementText } from "../session/statements/peek_statement.ts";
-import { ConnectionFit } from "./connection_fit.ts";
+import { ConnectionCompatibility } from "./connection_compatibility.ts";
 import type { ConnectionState } from "./connection_state.ts";
 import { DeferredInspection } from "./inspection/deferred_inspection.ts";
 import { describePin } from "./inspection/pin_reason.ts";
@@ -58,7 +58,7 @@ export interface RequestGuard {
   read(chunk: Uint8Array): Uint8Array;
 }
 
-/** The client's claim to a connection to one server. */
+/** The client's virtual connection to one server. */
 export interface ClientLease extends GuardingLease {
   readonly connection: ConnectionState | undefined;
   /** Whether it is open, and neither holds nor awaits a connection. */
@@ -99,7 +99,7 @@ export class ClientState implements PooledState {
   /** The running query for the client's session state, if any. */
   #pendingInspection: Promise<void> | undefined;
   readonly localSettings = new LocalSettings();
-  readonly fit = new ConnectionFit(this);
+  readonly compatibility = new ConnectionCompatibility(this);
   readonly statements = new ClientStatements(this);
   /** Created lazily, since most clients have no session state. */
   #tracker: SessionStateTracker | undefined;
@@ -120,7 +120,7 @@ export class ClientState implements PooledState {
     const tracker = from.#tracker;
     const { deferredInspection } = from;
     this.#settings = from.#settings;
-    this.fit.inherit(from.fit);
+    this.compatibility.inherit(from.compatibility);
     if (tracker !== undefined) this.#ensureTracker().inherit(tracker);
     if (deferredInspection !== undefined) this.deferredInspection?.inherit(deferredInspection);
   }
@@ -177,27 +177,27 @@ export class ClientState implements PooledState {
     return this.connectionOf(node)?.driftAffectsParsing === true;
   }
 
-  /** See `ConnectionFit.beforeStatement`. */
+  /** See `ConnectionCompatibility.beforeStatement`. */
   beforeStatement(
     analysis: StatementAnalysis,
     sql: string,
     isAlone: boolean,
     isMovable: boolean,
   ): void {
-    this.fit.beforeStatement(analysis, sql, isAlone, isMovable);
+    this.compatibility.beforeStatement(analysis, sql, isAlone, isMovable);
   }
 
   setBlock(staysMovable: boolean, log: readonly StatementText[] | undefined): void {
-    this.fit.setBlock(staysMovable, log);
+    this.compatibility.setBlock(staysMovable, log);
   }
 
   onSettingsSkipped(analysis: StatementAnalysis): void {
-    this.fit.onSettingsSkipped(analysis);
+    this.compatibility.onSettingsSkipped(analysis);
   }
 
   /** Defined if that statement would see another client's state on the connection. */
   conflictOn(connection: ConnectionState): PgpoolError | undefined {
-    return this.mode === "session" ? undefined : this.fit.conflictOn(connection);
+    return this.mode === "session" ? undefined : this.compatibility.conflictOn(connection);
   }
 
   recordStatement(
@@ -238,12 +238,12 @@ export class ClientState implements PooledState {
     sql: string,
   ): void {
     // Includes PREPARE, since the connection was chosen for its SQL.
-    this.fit.record(connection, analysis, sql);
+    this.compatibility.record(connection, analysis, sql);
     if (analysis.executed.length === 0) return;
     // EXECUTE may run on another connection than its PREPARE.
     for (const executed of this.host.session.router.executedBy(analysis)) {
       this.#recordCodeUse(node, connection, executed.analysis, executed.sql);
-      this.fit.record(connection, executed.analysis, executed.sql);
+      this.compatibility.record(connection, executed.analysis, executed.sql);
     }
   }
 
@@ -357,7 +357,7 @@ export class ClientState implements PooledState {
     const tracker = this.#ensureTracker();
     const hadTemporaries = tracker.mayBePinnedByTemporaries(node);
     await tracker.inspect(node, connection, isPrimary);
-    this.fit.onInspected(connection);
+    this.compatibility.onInspected(connection);
     if (hadTemporaries || !tracker.mayBePinnedByTemporaries(node)) return;
     const { session } = this.host;
     // `run` leaves the fast path, which may have queued a read for a standby.

@@ -15,14 +15,14 @@ import type { SequenceGuard } from "../session/handler/ports.ts";
 import { concatenated } from "../session/protocol/partial_frame.ts";
 import { endsRequest, IDLE, type NodeLink } from "../session/protocol/pending_response.ts";
 import type { ClientState } from "./client_state.ts";
-import type { Fit } from "./connection_fit.ts";
+import type { Compatibility } from "./connection_compatibility.ts";
 import type { ConnectionState } from "./connection_state.ts";
 import { needsOwnPlans, planDiscardOf } from "./plans/plan_isolation.ts";
 import { DISCARD_SEQUENCES } from "./sequences/sequence_guard.ts";
 import { SequenceUse } from "./sequences/sequence_use.ts";
 import { type PipelinedSetup, withFirstRequestEnded } from "./settings/pipelined_setup.ts";
 
-export type { Fit };
+export type { Compatibility };
 
 /** A statement waits for the check of the catalogs, and is inspected if that times out. */
 const CHECK_TIMEOUT_MS = 1000;
@@ -78,31 +78,31 @@ export class ConnectionSetup {
 
   /** Whether the client's last connection is better than any other. */
   get prefersLastConnection(): boolean {
-    const { fit, pool } = this.#client;
-    return this.#sequences.usesCurrval || fit.holdsPid || needsOwnPlans(pool);
+    const { compatibility, pool } = this.#client;
+    return this.#sequences.usesCurrval || compatibility.holdsPid || needsOwnPlans(pool);
   }
 
   /** A session-mode client gets any connection, since each would need a new one otherwise. */
-  fitOf(connection: ConnectionState): Fit {
-    const { mode, fit } = this.#client;
-    return mode === "session" ? "good" : fit.of(connection);
+  compatibilityOf(connection: ConnectionState): Compatibility {
+    const { mode, compatibility } = this.#client;
+    return mode === "session" ? "compatible" : compatibility.of(connection);
   }
 
-  /** Whether the connections of some other clients are unfit, since they have a custom setting. */
+  /** Whether the connections of some other clients are incompatible, since they have a custom setting. */
   get needsUndefinedSetting(): boolean {
-    return this.#client.fit.needsUndefinedSetting(this.#node);
+    return this.#client.compatibility.needsUndefinedSetting(this.#node);
   }
 
   /** Whether a block should start on any connection, and move if a statement needs another. */
   get defersChoice(): boolean {
-    const { mode, fit } = this.#client;
-    return mode === "transaction" && fit.defersChoice(this.#node);
+    const { mode, compatibility } = this.#client;
+    return mode === "transaction" && compatibility.defersChoice(this.#node);
   }
 
   /** Whether the acquired connection lacks the choice or setup that this statement needs. */
   mustAcquireAgain(connection: ConnectionState, analysis: StatementAnalysis): boolean {
     if (this.#sequences.needsDiscard(connection, analysis)) return true;
-    return this.#client.fit.hasRun && this.fitOf(connection) === "unfit";
+    return this.#client.compatibility.hasRun && this.compatibilityOf(connection) === "incompatible";
   }
 
   /** Called on acquire. `start` or `run` must follow. */
@@ -125,9 +125,9 @@ export class ConnectionSetup {
   }
 
   #plan(connection: ConnectionState, isOtherClient: boolean): void {
-    const { pool, settings, pendingInspection, fit } = this.#client;
+    const { pool, settings, pendingInspection, compatibility } = this.#client;
     const { implicitCode, customSettings } = pool;
-    fit.onAcquire(connection);
+    compatibility.onAcquire(connection);
     if (connection.codeUse.onAcquire(implicitCode) && connection.requireReset())
       pool.isolation.record("reset", unscanned.cause);
     const areSettingsRead = customSettings.areRead || implicitCode.readsCustomSettings(this.#node);
@@ -141,7 +141,8 @@ export class ConnectionSetup {
     const discard = planDiscardOf(pool, connection, settings, isFinal, isOtherClient);
     this.#functionCheck = typeof discard === "boolean" ? undefined : discard.check;
     this.#discards = discard ? [this.#functionCheck ?? DISCARD_PLANS] : noDiscards;
-    if (!this.#sequences.onAcquire(connection, isOtherClient, fit.wholeTransaction)) return;
+    if (!this.#sequences.onAcquire(connection, isOtherClient, compatibility.wholeTransaction))
+      return;
     this.#discards = [DISCARD_SEQUENCES, ...this.#discards];
     pool.isolation.record("reset", forHandover);
   }

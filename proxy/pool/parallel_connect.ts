@@ -71,7 +71,7 @@ const POLL_INTERVAL_MS = 250;
  * including nodes attached meanwhile. Rejects if a node refuses the login.
  */
 export async function connectAllNodes(
-  opening: ParallelConnect,
+  attempts: ParallelConnect,
   cluster: ClusterWatch,
   signal: AbortSignal,
 ): Promise<void> {
@@ -79,26 +79,26 @@ export async function connectAllNodes(
   for (;;) {
     signal.throwIfAborted();
     const missing = cluster.state.nodes.filter(
-      (node) => isLive(node) && opening.opened[node.id]?.closed !== false,
+      (node) => isLive(node) && attempts.opened[node.id]?.closed !== false,
     );
     if (missing.length === 0) break;
     // Back off if a server closes each connection immediately.
-    const isRetry = missing.some(({ id }) => opening.opened[id] !== undefined);
+    const isRetry = missing.some(({ id }) => attempts.opened[id] !== undefined);
     for (const { id } of missing) {
-      const isNew = !opening.pending.has(id) && !opening.failures.has(id);
-      if (isNew) void opening.begin(id).catch(() => undefined);
+      const isNew = !attempts.pending.has(id) && !attempts.failures.has(id);
+      if (isNew) void attempts.begin(id).catch(() => undefined);
     }
-    const failed = missing.find(({ id }) => opening.failures.has(id));
+    const failed = missing.find(({ id }) => attempts.failures.has(id));
     if (failed === undefined) {
       const paused = cluster.stateChanged(POLL_INTERVAL_MS);
-      await (isRetry ? paused : Promise.race([opening.settled(), paused]));
+      await (isRetry ? paused : Promise.race([attempts.settled(), paused]));
       continue;
     }
-    const failure = opening.failures.get(failed.id);
+    const failure = attempts.failures.get(failed.id);
     deadline ??= cluster.steadyClock() + DETACH_TIMEOUT_MS;
     if (!(failure instanceof BackendUnavailable) || cluster.steadyClock() >= deadline)
       throw failure;
     await cluster.stateChanged(POLL_INTERVAL_MS);
   }
-  opening.abortPending();
+  attempts.abortPending();
 }

@@ -67,10 +67,10 @@ export class SlowStandbys {
    * Waits for the standby connections. On timeout, marks the pending nodes slow and aborts them.
    * `mayTimeOut` returns false while the delay is local.
    */
-  async awaitConnections(opening: ParallelConnect, mayTimeOut: () => boolean): Promise<void> {
-    if (!(await timesOut(opening.settled(), mayTimeOut))) return;
-    for (const node of opening.pending) this.markSlow(node);
-    opening.abortPending();
+  async awaitConnections(attempts: ParallelConnect, mayTimeOut: () => boolean): Promise<void> {
+    if (!(await timesOut(attempts.settled(), mayTimeOut))) return;
+    for (const node of attempts.pending) this.markSlow(node);
+    attempts.abortPending();
   }
 
   /**
@@ -100,10 +100,10 @@ async function timesOut(work: Promise<unknown>, mayTimeOut: () => boolean): Prom
   let checkedAt = performance.now();
   const timeout = new Promise<true>((resolve) => {
     timer = setInterval(() => {
-      // After an event loop stall, pending input must be read first.
-      const wasStalled = performance.now() - checkedAt > EXTRA_WAIT_MS;
+      // After the event loop was blocked, pending input must be read first.
+      const wasBlocked = performance.now() - checkedAt > EXTRA_WAIT_MS;
       checkedAt = performance.now();
-      halves = wasStalled || !mayTimeOut() ? 0 : halves + 1;
+      halves = wasBlocked || !mayTimeOut() ? 0 : halves + 1;
       if (halves === 2) resolve(true);
     }, EXTRA_WAIT_MS / 2);
   });

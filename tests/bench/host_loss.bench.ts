@@ -51,7 +51,7 @@ const PORT = 9999;
 const CLIENTS = 4;
 const THINK_TIME_MS = 20;
 const WARM_UP_MS = 3000;
-/** Writes can stall again while a standby reconnects. */
+/** Writes can block again while a standby reconnects. */
 const COOL_DOWN_MS = 5000;
 const DEADLINE_MS = 90_000;
 

@@ -56,7 +56,7 @@ const events = {
 const THINK_TIME_MS = 20;
 /** Also covers HAProxy's first checks, before which it sends clients to standbys. */
 const WARM_UP_MS = 4000;
-/** Writes can stall again while the standbys reconnect. */
+/** Writes can block again while the standbys reconnect. */
 const COOL_DOWN_MS = 5000;
 
 type Outcome = { readonly seconds: number; readonly errors: number; readonly lost: number };

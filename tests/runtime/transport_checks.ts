@@ -152,15 +152,15 @@ async function pump(two: Two, totalBytes: number): Promise<number> {
   const sent = createHash("sha256");
   const received = createHash("sha256");
   let receivedBytes = 0;
-  let stalls = 0;
+  let pauses = 0;
   let bufferedMax = 0;
   let index = 0;
   two.server.handler = {
     onData(chunk) {
       received.update(chunk);
       receivedBytes += chunk.length;
-      if (receivedBytes > (stalls + 1) * (totalBytes / 5)) {
-        stalls += 1;
+      if (receivedBytes > (pauses + 1) * (totalBytes / 5)) {
+        pauses += 1;
         two.server.pause();
         two.server.pause();
         setTimeout(() => two.server.resume(), 100);
@@ -186,7 +186,7 @@ async function pump(two: Two, totalBytes: number): Promise<number> {
     if (performance.now() > deadline) throw new Error(`${receivedBytes} of ${wanted} bytes came`);
     await new Promise((resolve) => setTimeout(resolve, 2));
   }
-  assert.ok(stalls >= 4, "the reader stalled");
+  assert.ok(pauses >= 4, "the reader paused");
   assert.equal(received.digest("hex"), sent.digest("hex"));
   return bufferedMax;
 }
@@ -248,7 +248,7 @@ const sockets: readonly Check[] = [
       }),
   },
   {
-    title: "200 MB pass a stalling reader byte for byte, and the producer never holds much",
+    title: "200 MB pass a pausing reader byte for byte, and the producer never holds much",
     run: ({ transport }) =>
       withPair(transport, async (two) => {
         const bufferedMax = await pump(two, 200_000_000);
@@ -854,7 +854,7 @@ const securedChecks: readonly Check[] = [
       }),
   },
   {
-    title: "20 MB pass a stalling reader over TLS byte for byte",
+    title: "20 MB pass a pausing reader over TLS byte for byte",
     run: ({ transport, certificates }) =>
       withPair(transport, async (two) => {
         await secure(two, serverTls(certificates), {});

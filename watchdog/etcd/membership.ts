@@ -6,7 +6,7 @@ import { hasLiveBackend, KEYS, type LeaderRecord, type NodeRecord, type Store } 
 
 const RENEW_MS = 1000;
 /**
- * Retry delay for a pending renewal. During its own election etcd stalls a renewal for a second,
+ * Retry delay for a pending renewal. During its own election etcd delays a renewal for a second,
  * but serves one sent after the election immediately.
  */
 const RENEW_RETRY_MS = 200;

@@ -1,5 +1,5 @@
 /**
- * Writes to stderr without blocking, since a hung reader would stall all sessions. O_NONBLOCK does
+ * Writes to stderr without blocking, since a hung reader would block all sessions. O_NONBLOCK does
  * not work: every child process that inherits the descriptor clears it.
  */
 

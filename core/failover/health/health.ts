@@ -142,7 +142,7 @@ export type NodeHealth = {
   readonly stats: HealthCheckView | undefined;
   /** Result of the last probe; undefined while the node is not checked. */
   readonly isReachable: boolean | undefined;
-  /** Set while statements are stalled. */
+  /** Set while statements are slow. */
   readonly locks?: LockReport | undefined;
 };
 

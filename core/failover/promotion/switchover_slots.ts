@@ -27,7 +27,9 @@ export function slotWarnings(servers: SwitchoverSlots, maxSlots: number): readon
   );
   return [
     ...foreign.flatMap((slot) => slotWarning(slot, servers) ?? []),
-    ...(failoverSlotsOf(primary).length > 0 ? [...stalls(servers), ...syncObstacles(servers)] : []),
+    ...(failoverSlotsOf(primary).length > 0
+      ? [...inactiveStandbySlots(servers), ...syncObstacles(servers)]
+      : []),
     ...slotShortage(servers, maxSlots),
   ];
 }
@@ -61,7 +63,12 @@ function syncFix(target: SlotServer, copy: Slot | undefined): string {
   return "its consumer must advance it until it is synchronized";
 }
 
-function stalls({ primary, target, others, isManaged }: SwitchoverSlots): readonly string[] {
+function inactiveStandbySlots({
+  primary,
+  target,
+  others,
+  isManaged,
+}: SwitchoverSlots): readonly string[] {
   const standbys = [primary, ...others].filter(({ slotName }) => slotName !== "");
   if (isManaged && standbys.some(({ slotSync }) => slotSync?.isEnabled)) return [];
   const isUsed = (name: string) =>

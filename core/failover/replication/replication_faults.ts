@@ -48,7 +48,7 @@ function blockedCommits(
   ];
 }
 
-/** A sentence, with a leading space, for each of these standbys that is unfit to be synchronous. */
+/** A sentence, with a leading space, for each of these standbys that is not eligible to be synchronous. */
 export function describeStandbys(cluster: ObservedCluster, members: readonly Member[]): string {
   const sentences = members.flatMap((member) => {
     const cause = member.node === cluster.primary ? undefined : whyUnfit(cluster, member);

@@ -1,4 +1,4 @@
-/** Finds the slots that retain WAL, stall or would not survive a failover, for the log and `doctor`. */
+/** Finds the slots that retain WAL, block their consumers or would not survive a failover, for the log and `doctor`. */
 import type { Advice } from "../diagnosis/diagnosis.ts";
 import type { ReplicationFault } from "./fault.ts";
 import {
@@ -57,7 +57,7 @@ export function slotAdvice(
   if (failoverSlotsOf(primary).length > 0) {
     faults.push(...settingFaults(primary));
     if (!managesFailoverSlots)
-      faults.push(...standbys.flatMap((standby) => stallAfterFailover(standby, standbys)));
+      faults.push(...standbys.flatMap((standby) => blockedAfterFailover(standby, standbys)));
   }
   return faults.map(({ message, detail, hint }) => ({
     impact: "configuration",
@@ -92,7 +92,7 @@ function standbySlotFaults(
     }));
 }
 
-function stallAfterFailover(
+function blockedAfterFailover(
   { node, slotSync }: SlotServer,
   standbys: readonly SlotServer[],
 ): readonly ReplicationFault[] {

@@ -45,7 +45,7 @@ export type SynchronousPrimary = Lineage & {
 export type Candidate = {
   readonly name: string;
   /** "unknown": it is attached, but did not respond in this round. */
-  readonly health: "healthy" | "unknown" | "unfit" | "stalled";
+  readonly health: "healthy" | "unknown" | "ineligible" | "stuck";
 };
 
 export type SynchronousGoal = {
@@ -82,7 +82,7 @@ export const SYNCHRONOUS_STANDBYS_MAX = 2;
 /** Commits wait while a new synchronous standby receives this much. */
 const JOIN_LAG_MAX = 16n * 2n ** 20n;
 /** Commits wait this long for a standby that flushes nothing or is reconnecting. */
-export const STALL_TIMEOUT_MS = 5000;
+export const STUCK_TIMEOUT_MS = 5000;
 
 export function nextSynchronousStep(input: SynchronousInput): SynchronousStep {
   const { mode, primary, primaryName, record, replayedLsn = 0n } = input;
@@ -154,12 +154,12 @@ function chooseStandbys(
   const isListed = ({ name }: Candidate) => requiredNames(primary.setting.active).includes(name);
   const listed = candidates.filter(isListed);
   const streaming = [...listed, ...candidates.filter((each) => !isListed(each))].filter(
-    ({ name, health }) => health !== "stalled" && senderOf(primary, name),
+    ({ name, health }) => health !== "stuck" && senderOf(primary, name),
   );
   const lagOf = ({ name }: Candidate) => primary.lsn - (senderOf(primary, name)?.flushLsn ?? 0n);
   const healthy = streaming.filter((each) =>
     isListed(each)
-      ? each.health !== "unfit"
+      ? each.health !== "ineligible"
       : each.health === "healthy" && lagOf(each) <= JOIN_LAG_MAX,
   );
   const reconnecting = listed.filter(
@@ -175,13 +175,13 @@ function chooseStandbys(
 }
 
 /**
- * Whether a standby that does not stream is expected back before it counts as stalled. One that does not
+ * Whether a standby that does not stream is expected back before it counts as stuck. One that does not
  * respond is gone, unless it may have restarted together with the primary.
  */
 export function isReconnecting(primary: SynchronousPrimary, { name, health }: Candidate): boolean {
   if (!requiredNames(primary.setting.active).includes(name) || senderOf(primary, name))
     return false;
-  return health === "healthy" || (health === "unknown" && primary.uptimeMs < STALL_TIMEOUT_MS);
+  return health === "healthy" || (health === "unknown" && primary.uptimeMs < STUCK_TIMEOUT_MS);
 }
 
 /** The standbys that each commit waits for, also after a reload. */

@@ -158,7 +158,7 @@ function pools(view: AdminView, { now }: ConsoleInfo): readonly Row[] {
       cl_waiting: sum(waiting(key).map(({ count }) => count)),
       sv_active: sum(connections(key).map(({ inUse }) => inUse)),
       sv_idle: sum(connections(key).map(({ idle }) => idle)),
-      sv_login: sum(shared(key).map(({ opening = 0 }) => opening)),
+      sv_login: sum(shared(key).map(({ connecting = 0 }) => connecting)),
       cl_active_cancel_req: cancels,
       sv_active_cancel: cancels,
       // pgpool's pools do not have these states.

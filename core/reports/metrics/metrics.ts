@@ -292,9 +292,9 @@ function nodeMetrics(view: AdminView): readonly Metric[] {
     gauge(
       "pgpool_node_wal_stalled",
       "Whether the primary's WAL writes hang (failover_method = promote)",
-      nodes.map(({ id, isWalStalled = false }) => ({
+      nodes.map(({ id, isWalHung = false }) => ({
         labels: { node: id },
-        value: Number(isWalStalled),
+        value: Number(isWalHung),
       })),
     ),
     gauge(

@@ -24,8 +24,8 @@ export type ActivityCounters = {
   readonly requests: Histogram;
   readonly overhead: Histogram;
   readonly clients: ClientCounts;
-  /** The time since a statement last became stalled. Undefined if none is stalled. */
-  readonly newestStallMs?: number | undefined;
+  /** The time since a statement last became slow. Undefined if none is slow. */
+  readonly newestSlowMs?: number | undefined;
 };
 
 /** As in the HTTP API. Latencies are null if there was no request. */

@@ -155,7 +155,7 @@ const mergePool = (a: ServerPoolView, b: ServerPoolView): ServerPoolView => ({
   inUse: a.inUse + b.inUse,
   pinned: a.pinned + b.pinned,
   idle: a.idle + b.idle,
-  opening: (a.opening ?? 0) + (b.opening ?? 0),
+  connecting: (a.connecting ?? 0) + (b.connecting ?? 0),
   waiting: a.waiting + b.waiting,
   waitingInternal: (a.waitingInternal ?? 0) + (b.waitingInternal ?? 0),
   longestWaitSeconds: Math.max(a.longestWaitSeconds, b.longestWaitSeconds),

@@ -178,7 +178,7 @@ export const summarySchema = z.object({
     .array(holderSchema)
     .readonly()
     .describe("who held the connections of full pools, longest time first"),
-  locks: z.array(lockSchema).readonly().describe("lock chains, while statements are stalled"),
+  locks: z.array(lockSchema).readonly().describe("lock chains, while statements are slow"),
   cache: z
     .object({ hits: count, misses: count, entries: count, bytes: count, invalidated: count })
     .nullable(),

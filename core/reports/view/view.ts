@@ -253,7 +253,7 @@ export type NodeView = {
   readonly pgStatus: "up" | "down" | "unknown";
   /** Undefined while the node is not checked. */
   readonly healthCheck: HealthCheckView | undefined;
-  /** Set while statements are stalled. */
+  /** Set while statements are slow. */
   readonly locks?: LockReport | undefined;
 };
 
@@ -392,7 +392,7 @@ export type ServerPoolView = {
   readonly waitingInternal?: number;
   readonly longestWaitSeconds: number;
   /** Connections that are logging in. */
-  readonly opening?: number;
+  readonly connecting?: number;
   readonly connections: readonly ServerConnectionView[];
   /** Statements that hit query_wait_timeout since the pool was created. */
   readonly timeouts: number;

@@ -65,24 +65,24 @@ export async function openSet(
     isReplication: request.replication,
     secretFor: authenticator.secretFor.bind(authenticator),
   };
-  const opening = new ParallelConnect(signal, (node, given) =>
+  const attempts = new ParallelConnect(signal, (node, given) =>
     openNode(engine, log, node, login, given),
   );
   try {
-    const first = opening.begin(needed);
+    const first = attempts.begin(needed);
     for (const { id } of isSingleNode ? [] : state.nodes.filter(isLive)) {
-      if (id !== needed && !slowStandbys.isSlow(id)) void opening.begin(id);
+      if (id !== needed && !slowStandbys.isSlow(id)) void attempts.begin(id);
     }
     const { demand } = await first;
-    if (replicates(state)) await connectAllNodes(opening, engine, signal);
-    else if (opening.pending.size > 0)
-      await slowStandbys.awaitConnections(opening, () => !authenticator.isPrompting);
+    if (replicates(state)) await connectAllNodes(attempts, engine, signal);
+    else if (attempts.pending.size > 0)
+      await slowStandbys.awaitConnections(attempts, () => !authenticator.isPrompting);
     // A reader endpoint without servers stays attached, and a set can be pooled only if it may lack that node.
     if (config.backends[needed]?.flag.alwaysPrimary) {
-      for (const [node, failure] of opening.failures)
+      for (const [node, failure] of attempts.failures)
         if (failure instanceof NotAccepting) slowStandbys.markSlow(node);
     }
-    const backends = opening.opened;
+    const backends = attempts.opened;
     authenticator.finish(backends.flatMap((each) => each?.demand ?? []));
     const secret = await authenticator.usedSecret(demand);
     requireFreeDescriptor();
@@ -126,7 +126,7 @@ export async function openSet(
       now: clock(),
     });
   } catch (error) {
-    opening.abort();
+    attempts.abort();
     throw authenticator.clientErrorFor(error);
   }
 }

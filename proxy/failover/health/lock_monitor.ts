@@ -1,4 +1,4 @@
-/** Checks the servers for lock chains while statements are stalled, and logs each head once. */
+/** Checks the servers for lock chains while statements are slow, and logs each head once. */
 import { type ClusterState, isLive, type NodeId } from "../../../core/base/state.ts";
 import {
   describeChain,
@@ -12,10 +12,10 @@ import { srCheckLogin } from "./probes.ts";
 const TIMEOUT_MS = 6000;
 /** The delay after a check that found a chain. */
 const INCIDENT_INTERVAL_MS = 2000;
-/** The delay after any other check, if another statement has stalled since. */
-const NEW_STALL_INTERVAL_MS = 5000;
+/** The delay after any other check, if another statement has become slow since. */
+const NEW_SLOW_INTERVAL_MS = 5000;
 /** The delay otherwise. A long query is probably just slow. */
-const SAME_STALL_INTERVAL_MS = 30_000;
+const SAME_SLOW_INTERVAL_MS = 30_000;
 /** A migration that retries with lock_timeout meets the same head again. */
 const LOGGED_TTL_MS = 10 * 60_000;
 
@@ -42,22 +42,22 @@ export class LockMonitor {
     this.#options = options;
   }
 
-  /** Undefined unless the node was checked during the current stall. */
+  /** Undefined unless the node was checked since statements became slow. */
   reportOf(node: NodeId): LockReport | undefined {
     return this.#reports.get(node);
   }
 
-  /** Call once a second with the time since a statement last became stalled, if any still is. */
-  tick(newestStallMs: number | undefined): void {
+  /** Call once a second with the time since a statement last became slow, if any still is. */
+  tick(newestSlowMs: number | undefined): void {
     if (this.#running !== undefined) return;
-    if (newestStallMs === undefined) {
+    if (newestSlowMs === undefined) {
       this.#reports.clear();
       this.#names.clear();
       return;
     }
     const now = this.#options.clock();
-    const isNewStall = now - newestStallMs > this.#startedAt || this.#reports.size === 0;
-    const quietMs = isNewStall ? NEW_STALL_INTERVAL_MS : SAME_STALL_INTERVAL_MS;
+    const hasNewSlow = now - newestSlowMs > this.#startedAt || this.#reports.size === 0;
+    const quietMs = hasNewSlow ? NEW_SLOW_INTERVAL_MS : SAME_SLOW_INTERVAL_MS;
     if (now - this.#endedAt >= (this.#hasChains ? INCIDENT_INTERVAL_MS : quietMs))
       void this.check();
   }

@@ -5,10 +5,10 @@ import { isUsed } from "../../../core/config/schema.ts";
 import { isUnchanged } from "../../../core/failover/primary/acceptance.ts";
 import { serverOf } from "../../../core/failover/primary/primary_record.ts";
 import {
-  WAL_STALL_HINT,
-  WalStallDetector,
-  walStallMessage,
-} from "../../../core/failover/primary/wal_stall.ts";
+  WAL_HANG_HINT,
+  WalHangDetector,
+  walHangMessage,
+} from "../../../core/failover/primary/wal_hang.ts";
 import { SUSPENDED } from "../../../core/failover/promotion/promotion.ts";
 import {
   synchronousSince,
@@ -25,9 +25,9 @@ import type { LastPrimary } from "./last_primary.ts";
 export class PrimaryMonitor {
   readonly #servers: ServerAccess;
   readonly #lastPrimary: LastPrimary;
-  readonly #reportWalStall: (node: NodeId, isStalled: boolean) => void;
-  readonly #walStall = new WalStallDetector();
-  #stalledNode: NodeId | undefined;
+  readonly #reportWalHang: (node: NodeId, isHung: boolean) => void;
+  readonly #walHang = new WalHangDetector();
+  #hungNode: NodeId | undefined;
   readonly #verify: (node: NodeId) => Promise<boolean>;
   #last: PrimaryReport | undefined;
   #downSince: number | undefined;
@@ -39,10 +39,10 @@ export class PrimaryMonitor {
     servers: ServerAccess,
     lastPrimary: LastPrimary,
     verify: (node: NodeId) => Promise<boolean>,
-    reportWalStall: (node: NodeId, isStalled: boolean) => void,
+    reportWalHang: (node: NodeId, isHung: boolean) => void,
   ) {
     this.#verify = verify;
-    this.#reportWalStall = reportWalStall;
+    this.#reportWalHang = reportWalHang;
     this.#servers = servers;
     this.#lastPrimary = lastPrimary;
   }
@@ -113,21 +113,21 @@ export class PrimaryMonitor {
     this.#servers.log.write("WARNING", message, { detail: reason });
   }
 
-  #checkWalStall(report: PrimaryReport): void {
+  #checkWalHang(report: PrimaryReport): void {
     const { log } = this.#servers;
-    const before = this.#stalledNode;
-    const node = this.#walStall.update(report, performance.now()) ? report.node : undefined;
+    const before = this.#hungNode;
+    const node = this.#walHang.update(report, performance.now()) ? report.node : undefined;
     if (node === before) return;
-    this.#stalledNode = node;
-    if (before !== undefined) this.#reportWalStall(before, false);
-    if (before === report.node) log.write("LOG", `resolved: ${walStallMessage(before)}`);
+    this.#hungNode = node;
+    if (before !== undefined) this.#reportWalHang(before, false);
+    if (before === report.node) log.write("LOG", `resolved: ${walHangMessage(before)}`);
     if (node === undefined) return;
-    this.#reportWalStall(node, true);
-    log.write("WARNING", walStallMessage(node), { hint: WAL_STALL_HINT });
+    this.#reportWalHang(node, true);
+    log.write("WARNING", walHangMessage(node), { hint: WAL_HANG_HINT });
   }
 
   #save(report: PrimaryReport): void {
-    this.#checkWalStall(report);
+    this.#checkWalHang(report);
     const { config, log } = this.#servers;
     const { node, timeline, syncNames, lsn } = report;
     const before = this.#last;

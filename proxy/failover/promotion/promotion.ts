@@ -92,7 +92,7 @@ export type PromotionPorts = {
   /** Queues an attach request. `asBefore`: the node is the lost primary. */
   readonly attach: (node: NodeId, asBefore: boolean) => void;
   readonly reportWaitReason: (why: string | undefined) => void;
-  readonly reportWalStall: (node: NodeId, isStalled: boolean) => void;
+  readonly reportWalHang: (node: NodeId, isHung: boolean) => void;
   /** Runs fence_command for the lost primary and its successor; true when it has succeeded. */
   readonly fence: (lost: NodeId, nextPrimary: NodeId) => Promise<boolean>;
 };
@@ -167,7 +167,7 @@ export class Promotion {
       servers,
       ports.lastPrimary,
       ports.verifyPrimary,
-      ports.reportWalStall,
+      ports.reportWalHang,
     );
     this.#synchronous = new SynchronousStandbys(servers, ports.synchronousStore);
     const logins = new LoginMonitor(ports.deps, this.#stop.signal);

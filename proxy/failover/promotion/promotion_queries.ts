@@ -3,7 +3,7 @@
 import type { Log } from "../../../core/base/ports.ts";
 import type { ClusterState, NodeId } from "../../../core/base/state.ts";
 import type { Config } from "../../../core/config/schema.ts";
-import type { WalActivity } from "../../../core/failover/primary/wal_stall.ts";
+import type { WalActivity } from "../../../core/failover/primary/wal_hang.ts";
 import type {
   PrimaryInfo,
   StandbyReport,

@@ -107,12 +107,9 @@ export class Reconciler {
   }
 
   async #round(primary: NodeId, isCurrent: () => boolean): Promise<void> {
-    // Commits are waiting for a stalled standby, and querying it would probably time out.
-    const stalled = this.#synchronous.takeNewStalls();
-    const cluster = await this.#observe(
-      primary,
-      ({ id }) => id === primary || !stalled.includes(id),
-    );
+    // Commits are waiting for a stuck standby, and querying it would probably time out.
+    const stuck = this.#synchronous.takeNewlyStuck();
+    const cluster = await this.#observe(primary, ({ id }) => id === primary || !stuck.includes(id));
     if (!isCurrent()) return;
     this.#recordSlots(cluster);
     const faults = await this.#repair(cluster, isCurrent);

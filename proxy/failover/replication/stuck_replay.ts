@@ -1,7 +1,7 @@
 /** Watches one standby for stuck WAL replay. It needs no privileges. */
 
 import { BackendRefused } from "../../../core/auth/client.ts";
-import type { ReplayStall } from "../../../core/failover/diagnosis/replay_stall.ts";
+import type { StuckReplay } from "../../../core/failover/diagnosis/stuck_replay.ts";
 import { hasBacklog, STUCK_REPLAY_MS } from "../../../core/failover/replication/stuck_replay.ts";
 import { parseLsn } from "../../../core/failover/servers/lsn.ts";
 import type { Backend } from "../../server/backend.ts";
@@ -22,7 +22,7 @@ const replaySql = `SELECT pg_catalog.pg_last_wal_receive_lsn(), pg_catalog.pg_la
 export async function queryStuckReplay(
   backend: Backend,
   signal: AbortSignal,
-): Promise<ReplayStall | undefined> {
+): Promise<StuckReplay | undefined> {
   const deadline = performance.now() + STUCK_REPLAY_MS;
   let firstLsn: bigint | undefined;
   for (;;) {

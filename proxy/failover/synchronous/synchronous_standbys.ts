@@ -9,6 +9,7 @@ import {
 } from "../../../core/failover/replication/observed_cluster.ts";
 import { describeStandbys } from "../../../core/failover/replication/replication_faults.ts";
 import type { RecordStore } from "../../../core/failover/synchronous/record_store.ts";
+import { StuckStandbyDetector } from "../../../core/failover/synchronous/stuck_standbys.ts";
 import {
   BLOCKING_SETTING,
   type Candidate,
@@ -27,7 +28,6 @@ import {
   type SynchronousRecord,
 } from "../../../core/failover/synchronous/synchronous_record.ts";
 import { ReplayTracker } from "../../../core/failover/synchronous/synchronous_replay.ts";
-import { StallDetector } from "../../../core/failover/synchronous/synchronous_stalls.ts";
 import type { Backend } from "../../server/backend.ts";
 import { reasonOf, sleep } from "../../server/connection.ts";
 import type { ServerAccess } from "../promotion/promotion_queries.ts";
@@ -56,7 +56,7 @@ type PromotionRecord = {
 export class SynchronousStandbys {
   readonly #servers: ServerAccess;
   readonly #store: RecordStore;
-  readonly #stalls = new StallDetector();
+  readonly #stuckStandbys = new StuckStandbyDetector();
   readonly #replay = new ReplayTracker();
   /** No promotion relies on this copy. */
   #lastRecord: SynchronousRecord | undefined;
@@ -72,7 +72,7 @@ export class SynchronousStandbys {
   }
 
   /**
-   * Samples the standbys' positions. Every pgpool does, so that a new leader knows them, and the stall
+   * Samples the standbys' positions. Every pgpool does, so that a new leader knows them, and their
    * timeout runs during an election or a round that waits for the lost standby. Never rejects.
    */
   async sampleStandbys(): Promise<void> {
@@ -85,15 +85,15 @@ export class SynchronousStandbys {
       .withNode(node, querySynchronousPrimary)
       .catch(() => undefined);
     if (sample !== undefined) {
-      this.#stalls.update(sample, performance.now());
+      this.#stuckStandbys.update(sample, performance.now());
       this.#replay.sample(sample);
     }
     this.#isSampling = false;
   }
 
-  /** The nodes that have stalled since the previous call. */
-  takeNewStalls(): readonly NodeId[] {
-    const names = this.#stalls.takeNew();
+  /** The nodes that have become stuck since the previous call. */
+  takeNewlyStuck(): readonly NodeId[] {
+    const names = this.#stuckStandbys.takeNew();
     const { backends } = this.#servers.config();
     return backends.filter((each) => names.includes(synchronousName(each))).map(({ id }) => id);
   }
@@ -158,7 +158,7 @@ export class SynchronousStandbys {
     const primary = await this.#servers.monitor(node, querySynchronousPrimary);
     this.#replay.sample(primary);
     const goal = {
-      ...this.#goalOf(cluster, this.#stalls.update(primary, performance.now())),
+      ...this.#goalOf(cluster, this.#stuckStandbys.update(primary, performance.now())),
       replayedLsn: this.#replay.replayedBy(record),
     };
     const step = nextSynchronousStep({ ...goal, primary, record });
@@ -197,12 +197,12 @@ export class SynchronousStandbys {
     });
   }
 
-  #goalOf({ primary, members }: ObservedCluster, stalled: readonly string[]): SynchronousGoal {
+  #goalOf({ primary, members }: ObservedCluster, stuck: readonly string[]): SynchronousGoal {
     const config = this.#servers.config();
     const candidates = promotableBackends(config, primary).map((backend): Candidate => {
       const name = synchronousName(backend);
       const member = members.find(({ node }) => node === backend.id);
-      return { name, health: stalled.includes(name) ? "stalled" : healthOf(member, name) };
+      return { name, health: stuck.includes(name) ? "stuck" : healthOf(member, name) };
     });
     const primaryName = synchronousName(config.backends[primary]);
     return { mode: config.synchronous_mode, primaryName, candidates };
@@ -216,11 +216,11 @@ export class SynchronousStandbys {
 }
 
 function healthOf(member: Member | undefined, name: string): Candidate["health"] {
-  if (member?.isAttached !== true) return "unfit";
+  if (member?.isAttached !== true) return "ineligible";
   if (member.server === undefined) return "unknown";
   const { standby } = member.server;
-  const isFit = standby?.isReplaying && standby.applicationName?.toLowerCase() === name;
-  return isFit ? "healthy" : "unfit";
+  const isEligible = standby?.isReplaying && standby.applicationName?.toLowerCase() === name;
+  return isEligible ? "healthy" : "ineligible";
 }
 
 const describe = ({ primary, timeline, standbys }: SynchronousRecord): string =>

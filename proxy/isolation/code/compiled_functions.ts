@@ -22,7 +22,7 @@ export type NextPath = {
   /** That of the session, or the one that the first statement sets. */
   readonly path: SearchPath;
   /** The first statement, or the value that it sets, is not known yet. */
-  readonly isBlind: boolean;
+  readonly isUncertain: boolean;
   /** No later statement depends on the connection. */
   readonly isLast: boolean;
 };
@@ -53,12 +53,16 @@ export class CompiledFunctions {
   }
 
   /** Whether the next transaction would compile the same types. */
-  suits(types: AmbiguousTypes, used: UsedPaths, { path, isBlind, isLast }: NextPath): boolean {
+  isCompatible(
+    types: AmbiguousTypes,
+    used: UsedPaths,
+    { path, isUncertain, isLast }: NextPath,
+  ): boolean {
     const first = this.#firstCall;
     if ((this.#knownTypes ?? types) !== types) return false;
     if (first === undefined) return true;
     if (!isLast && !used.late.haveTypesOf(types, first.path)) return false;
-    if (isBlind && !used.early.haveTypesOf(types, first.path)) return false;
+    if (isUncertain && !used.early.haveTypesOf(types, first.path)) return false;
     return haveSameTypes(types, first.path, path ?? first.path);
   }
 

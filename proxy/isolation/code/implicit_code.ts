@@ -187,7 +187,7 @@ export class ImplicitCode {
    * Whether DISCARD SEQUENCES should wait until a client calls currval() or lastval(). It wastes the
    * cached values of a sequence, and could exhaust an integer column. A call in stored code comes too late.
    */
-  sparesSequences(node: NodeId): boolean {
+  defersSequenceDiscard(node: NodeId): boolean {
     const { isolation: facts, changes } = this.catalog.sourceOn(node);
     return changes === "none" && facts?.hasCachedSequences === true && !facts.currvalCallers;
   }
@@ -278,11 +278,11 @@ export class ImplicitCode {
     log.write("DEBUG1", `scanned the stored code of database "${database}" on DB node ${node}`);
     const { isPerClient, cause } = planRisk;
     if (!isPerClient || cause === undefined) return;
-    const culprit = cause.function === undefined ? cause.via : `function ${cause.function}`;
-    if (culprit === this.#loggedRisk) return;
-    this.#loggedRisk = culprit;
+    const description = cause.function === undefined ? cause.via : `function ${cause.function}`;
+    if (description === this.#loggedRisk) return;
+    this.#loggedRisk = description;
     log.write("LOG", `cached plans in database "${database}" may embed settings`, {
-      detail: `The ${culprit} is declared IMMUTABLE but depends on a setting or the role. pgpool runs DISCARD PLANS when a connection changes clients.`,
+      detail: `The ${description} is declared IMMUTABLE but depends on a setting or the role. pgpool runs DISCARD PLANS when a connection changes clients.`,
       hint: "Declare the function STABLE.",
     });
   }

@@ -207,7 +207,7 @@ export class SessionStateTracker {
     const changesState = effect === "text" || effect === "named" || effect === "probe";
     const preparesBySql = label !== "Parse" && analysis.prepares.length > 0;
     const isExecuted = label !== "Parse" && (effect !== "nothing" || analysis.executed.length > 0);
-    const passed = isExecuted ? this.#passedSqlOf(node, sql, analysis, cause) : noSql;
+    const passed = isExecuted ? this.#overtakenSqlOf(node, sql, analysis, cause) : noSql;
     if (changesState || passed.length > 0) this.#recordCustomSettings(sql, analysis, passed);
     if (label === "Parse" && changesState)
       this.#parsedState = this.#withStatement(this.#parsedState, sql, analysis);
@@ -287,7 +287,7 @@ export class SessionStateTracker {
   }
 
   /** The statement's strings that its functions may execute. */
-  #passedSqlOf(node: NodeId, sql: string, analysis: StatementAnalysis, cause?: IsolationCause) {
+  #overtakenSqlOf(node: NodeId, sql: string, analysis: StatementAnalysis, cause?: IsolationCause) {
     const { pool, host } = this.#deps;
     const mayExecute = (each: StatementAnalysis) =>
       each.userFunctions.length > 0 &&

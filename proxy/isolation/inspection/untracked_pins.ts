@@ -97,8 +97,8 @@ export class UntrackedPins {
     else if (isComplete || !this.#isUnreadable) {
       const needsModel = source.hasUntrackedState && reached.mayInclude(source.changes);
       const load = () => unlessRefused(source.load(catalogQueryOn(backend)));
-      const isFutile = this.#isUnreadable && source.wasRefused;
-      this.#isUnreadable = needsModel && (isFutile || (await load()) === undefined);
+      const isRefused = this.#isUnreadable && source.wasRefused;
+      this.#isUnreadable = needsModel && (isRefused || (await load()) === undefined);
     }
     if (this.#isUnreadable) this.#reached.addAll(reached);
     for (const found of reached.sourcesIn(source.isolation))

@@ -45,7 +45,7 @@ export function planDiscardOf(
   const hasOtherTenants =
     planOrigin.isShared && (planOrigin.varied & settingClass.sessionTenant) !== 0;
   if (cause === undefined && hasOtherTenants) {
-    // Only auto_prepare notices a plan that suits one tenant and not another.
+    // Only auto_prepare notices a plan that is good for one tenant and bad for another.
     const keepsPlans = !planOrigin.hasStoredPlans && statements.hasOnlyAutomatic;
     const check = keepsPlans ? pool.functionCheck.sqlOn(backend.node) : undefined;
     if (check !== undefined) {

@@ -21,7 +21,7 @@ export class PlanOrigin {
   #guardedChanges = 0;
   /** Whether one may have been set since the acquire. A local one ends with its transaction. */
   #hasSetTenant = false;
-  /** Whether a function or an SQL prepared statement may have a plan, which suits one tenant's data. */
+  /** Whether a function or an SQL prepared statement may have a plan, which is optimized for one tenant's data. */
   hasStoredPlans = false;
   /** Set if a plan may contain the time at which it was made, or a setting that pgpool cannot see. */
   privateCause: IsolationCause | undefined;

@@ -51,7 +51,9 @@ export class SequenceUse {
     const isCall = this.isCall(analysis);
     if (isCall && this.#hasNoState) return true;
     if (!isCall && !analysis.multiStatement && !isBegin(analysis.statement)) return false;
-    return sequenceState === "foreign" && !this.#pool.implicitCode.sparesSequences(this.#node);
+    return (
+      sequenceState === "foreign" && !this.#pool.implicitCode.defersSequenceDiscard(this.#node)
+    );
   }
 
   /** Returns whether DISCARD SEQUENCES must run. `lone` is the whole next transaction, if that is known. */
@@ -76,7 +78,8 @@ export class SequenceUse {
     if (lone?.readsCurrval) return true;
     const isStateless = lone !== undefined && implicitCode.isKnownStateless(this.#node, lone);
     const mayWait =
-      isStateless || (implicitCode.sparesSequences(this.#node) && !lone?.userFunctions.length);
+      isStateless ||
+      (implicitCode.defersSequenceDiscard(this.#node) && !lone?.userFunctions.length);
     return !mayWait || this.#usage.takeTrial();
   }
 
@@ -89,7 +92,7 @@ export class SequenceUse {
   ): SequenceGuard | undefined {
     const { implicitCode } = this.#pool;
     const isForeign = connection.sequenceState === "foreign";
-    if (!isForeign && !implicitCode.sparesSequences(this.#node)) return undefined;
+    if (!isForeign && !implicitCode.defersSequenceDiscard(this.#node)) return undefined;
     if (!this.isCall(analysis) && !mayHideCall(analysis, sql)) return undefined;
     const isProvable =
       this.#mayHaveCalledNextval &&

@@ -22,7 +22,7 @@ export class CustomSettingUsage {
   readonly lookups = new WeakSet<StatementAnalysis>();
   /** Those that a new connection has anyway, as after ALTER DATABASE … SET. */
   predefined: readonly SettingName[] = [];
-  #usedUpCount = 0;
+  #definitionCount = 0;
   #countedSince = Number.NEGATIVE_INFINITY;
   #isReported = false;
 
@@ -40,9 +40,9 @@ export class CustomSettingUsage {
   }
 
   /** A new client has defined a setting on a connection that lacked it. Returns true once, if that is frequent. */
-  onConnectionUsedUp(now: number): boolean {
-    if (now - this.#countedSince > 60_000) [this.#usedUpCount, this.#countedSince] = [0, now];
-    if (this.#isReported || ++this.#usedUpCount < REPORTED_PER_MINUTE) return false;
+  onFirstDefinition(now: number): boolean {
+    if (now - this.#countedSince > 60_000) [this.#definitionCount, this.#countedSince] = [0, now];
+    if (this.#isReported || ++this.#definitionCount < REPORTED_PER_MINUTE) return false;
     this.#isReported = true;
     return true;
   }

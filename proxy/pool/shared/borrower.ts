@@ -1,11 +1,11 @@
 /** What a pool knows about those that wait for its connections or hold them. */
-import type { Chooser } from "./connections/connection_choice.ts";
+import type { ConnectionRequest } from "./connections/connection_choice.ts";
 import type { ServerConnection } from "./connections/server_connection.ts";
 import type { QueuePosition } from "./queue/queue_position.ts";
 import type { Waiter } from "./queue/wait_queue.ts";
 
 /** A lease that needs a connection. */
-export interface Borrower extends Waiter, Chooser {
+export interface Borrower extends Waiter, ConnectionRequest {
   /** Without one, each wait begins at the end of the queue. */
   readonly position?: QueuePosition;
   /** Of the statement that waits for the connection or runs on it. Undefined if there is none. */

@@ -17,8 +17,8 @@ import type { ServerPool } from "./server_pool.ts";
 const TIME_SLICE_MS = 100;
 /** A connection that is idle for less may be between two statements of a client. */
 const MIN_IDLE_MS = 10;
-/** A cap with no release for this long counts as stalled. */
-const STALLED_MS = 1000;
+/** A cap with no release for this long counts as stuck. */
+const STUCK_MS = 1000;
 const CANDIDATES_MAX = 32;
 
 /** A limit on the total size of all pools that have the same `name` and `scope`. */
@@ -48,7 +48,7 @@ class Cap {
   readonly holders = new Set<ServerPool>();
   /** The blocked pools that are next in line. */
   readonly candidates: ServerPool[] = [];
-  releasedAt = -STALLED_MS;
+  releasedAt = -STUCK_MS;
 
   constructor(name: CapSpec["name"]) {
     this.name = name;
@@ -236,16 +236,16 @@ export class ConnectionCaps {
   #admitAll(): void {
     const pools = this.#oldestFirst([...this.#blocked]);
     const full = this.#admitEach(pools);
-    const stalledBefore = this.#clock() - STALLED_MS;
-    const isStalled = (cap: Cap) => full.has(cap) && cap.releasedAt <= stalledBefore;
+    const stuckBefore = this.#clock() - STUCK_MS;
+    const isStuck = (cap: Cap) => full.has(cap) && cap.releasedAt <= stuckBefore;
     for (const pool of pools) for (const cap of this.#capsOf(pool)) cap.candidates.length = 0;
     for (const pool of pools)
-      if (this.#blocked.has(pool)) this.#addCandidate(pool, this.#capsOf(pool).some(isStalled));
+      if (this.#blocked.has(pool)) this.#addCandidate(pool, this.#capsOf(pool).some(isStuck));
   }
 
-  /** Pools behind a stalled cap get half of the list at most, so that they starve no others. */
-  #addCandidate(pool: ServerPool, isStalled: boolean): void {
-    const max = isStalled ? CANDIDATES_MAX / 2 : CANDIDATES_MAX;
+  /** Pools behind a stuck cap get half of the list at most, so that they starve no others. */
+  #addCandidate(pool: ServerPool, isStuck: boolean): void {
+    const max = isStuck ? CANDIDATES_MAX / 2 : CANDIDATES_MAX;
     for (const { candidates } of this.#capsOf(pool))
       if (candidates.length < max && !candidates.includes(pool)) candidates.push(pool);
   }
@@ -277,14 +277,18 @@ export class ConnectionCaps {
 
   /**
    * Whether this cap's next capacity belongs to a pool that has waited a time slice longer. It
-   * stays reserved while that pool waits for its other caps, unless one is stalled.
+   * stays reserved while that pool waits for its other caps, unless one is stuck.
    */
   #isReservedForOther(cap: Cap, pool: ServerPool): boolean {
     const before = this.#since(pool) - TIME_SLICE_MS;
     const makesProgress = (each: Cap) =>
-      this.#clock() - each.releasedAt < STALLED_MS || this.#canHaveRoom(each);
+      this.#clock() - each.releasedAt < STUCK_MS || this.#canHaveRoom(each);
     for (const other of cap.candidates) {
-      if (!this.#blocked.has(other) || this.#since(other) > before || other.connections.isOpening)
+      if (
+        !this.#blocked.has(other) ||
+        this.#since(other) > before ||
+        other.connections.isConnecting
+      )
         continue;
       if (other.growth.wantsMore && this.#capsOf(other).every(makesProgress)) return true;
     }

@@ -187,7 +187,7 @@ export class LimitShares {
         (each) => pool.now - each.idleSince >= minIdleMs,
       ).length;
       const background = connections.hasOpen ? waiters.backgroundCount : 0;
-      const unserved = waiters.count - background - connections.openingCount;
+      const unserved = waiters.count - background - connections.connectingCount;
       const wanted = share.isPoolSize ? unserved : Math.min(unserved, pool.capacity.room);
       if (wanted <= 0) continue;
       usage.demand += wanted;

@@ -65,7 +65,7 @@ export class PoolCapacity {
     const mayUseReserve = since !== undefined && this.#deps.clock() - since >= reserveAfterMs;
     if (this.isBelowTarget) return true;
     if (mayUseReserve && connections.size < this.#targetSize + reserve) return true;
-    return waiters.hasUrgent && !connections.isOpening && !this.isOversized;
+    return waiters.hasUrgent && !connections.isConnecting && !this.isOversized;
   }
 
   /** An urgent waiter, a stall, a reload or a loan has left more connections than the pool may have. */
@@ -104,7 +104,7 @@ export class PoolCapacity {
   /** Whether a new request would wait for a release. */
   get wouldWait(): boolean {
     const { connections, waiters, failures, caps } = this.#deps;
-    if (waiters.queue.size > connections.openingCount) return true;
+    if (waiters.queue.size > connections.connectingCount) return true;
     if (connections.idleCount > 0) return false;
     return !this.isBelowTarget || failures.isBackingOff || !caps.canMakeRoom();
   }
@@ -113,7 +113,7 @@ export class PoolCapacity {
   get isFull(): boolean {
     if (!this.wouldWait) return false;
     const { connections, waiters } = this.#deps;
-    const unserved = waiters.queue.size - waiters.backgroundCount - connections.openingCount;
+    const unserved = waiters.queue.size - waiters.backgroundCount - connections.connectingCount;
     if (unserved !== 0) return unserved > 0;
     for (const borrower of connections.holders.values()) if (borrower?.isBackground) return false;
     return true;

@@ -4,7 +4,7 @@
  */
 import type { Borrower } from "./borrower.ts";
 import { AbandonedConnections } from "./connections/abandoned_connections.ts";
-import { suits } from "./connections/connection_choice.ts";
+import { canAssign } from "./connections/connection_choice.ts";
 import { ConnectionCloser } from "./connections/connection_closer.ts";
 import { OpenFailures } from "./connections/open_failures.ts";
 import { PoolConnections } from "./connections/pool_connections.ts";
@@ -15,7 +15,7 @@ import { ListenConnections } from "./listen/listen_connections.ts";
 import { PoolCapacity } from "./pool_capacity.ts";
 import { noCaps, type PoolCaps, type PoolLimits } from "./pool_limits.ts";
 import { Claims } from "./queue/claims.ts";
-import { UnsuitedWaiters } from "./queue/unsuited_waiters.ts";
+import { IncompatibleWaiters } from "./queue/incompatible_waiters.ts";
 import { WaitFailures } from "./queue/wait_failures.ts";
 import { type OnWaitEnded, Waiters } from "./queue/waiters.ts";
 import type { LockChecks } from "./stalls/lock_evictor.ts";
@@ -47,7 +47,7 @@ export class ServerPool {
   readonly stalls: Pick<StallReserve, "isActive" | "stalledCount" | "owns">;
   readonly #stallReserve: StallReserve;
   readonly #claims: Claims;
-  readonly #unsuited: UnsuitedWaiters;
+  readonly #incompatibleWaiters: IncompatibleWaiters;
   readonly #caps: PoolCaps;
   readonly #deps: PoolDeps;
 
@@ -120,7 +120,7 @@ export class ServerPool {
       refuseWaiters: (error) => this.waitFailures.refuseAll(error),
       onReplaced: (server) => this.closer.expire((each) => each === server),
     });
-    this.#unsuited = new UnsuitedWaiters({
+    this.#incompatibleWaiters = new IncompatibleWaiters({
       queue: {
         leading: (count) => (stalls.ownsIdle ? stalls : queue).leading(count),
         has: (borrower) => (stalls.ownsIdle ? stalls.isEligible(borrower) : queue.has(borrower)),
@@ -134,7 +134,7 @@ export class ServerPool {
       clock,
       limits,
       tryGrant: (borrower, idleIndex) => this.#tryGrant(borrower, idleIndex),
-      onPatienceEnded: serve,
+      onOvertakeTimeout: serve,
     });
   }
 
@@ -221,7 +221,7 @@ export class ServerPool {
       next === undefined ||
       hasChoice ||
       (claimant === undefined && this.#stallReserve.ownsReleased) ||
-      !suits(server, next, now) ||
+      !canAssign(server, next, now) ||
       !server.state.canApply(next.settings)
     ) {
       connections.addIdle(server);
@@ -269,7 +269,7 @@ export class ServerPool {
     let borrower = this.#next;
     while (borrower !== undefined && this.#tryGrant(borrower, connections.bestIdleIndex(borrower)))
       borrower = this.#next;
-    if (connections.idleCount > 0 && this.waiters.queue.size > 0) this.#unsuited.serve();
+    if (connections.idleCount > 0 && this.waiters.queue.size > 0) this.#incompatibleWaiters.serve();
     this.growth.openBelowTarget();
   }
 
@@ -313,7 +313,7 @@ export class ServerPool {
 
   /** Closes idle connections now, and the others on release. */
   recycle(): void {
-    this.growth.discardOpening();
+    this.growth.discardConnecting();
     // A poll would open a connection that no client needs, perhaps to a server that they have left.
     this.waitFailures.refusePolls();
     this.closer.expire(() => true);

@@ -142,7 +142,7 @@ export class SharedPools {
       inUse: pool.connections.leasedCount - internalCount(pool),
       pinned: pool.connections.borrowers.filter(({ isPinned }) => isPinned).length,
       idle: pool.connections.idleCount + internalCount(pool),
-      opening: pool.connections.size - pool.connections.leasedCount - pool.connections.idleCount,
+      connecting: pool.connections.size - pool.connections.leasedCount - pool.connections.idleCount,
       waiting: pool.waiters.count - pool.waiters.backgroundCount,
       waitingInternal: pool.waiters.internalCount - pool.waiters.backgroundCount,
       longestWaitSeconds: Math.floor(now - (pool.waiters.since ?? now)) / 1000,

@@ -33,7 +33,11 @@ import type { Gate } from "../gate.ts";
 import { BlockDefaultsCache } from "./block_defaults.ts";
 import type { Borrower } from "./borrower.ts";
 import type { ConnectionCaps } from "./connection_caps.ts";
-import { byNode, ConnectionOpener, type OpeningEngine } from "./connections/connection_opener.ts";
+import {
+  byNode,
+  type ConnectingEngine,
+  ConnectionOpener,
+} from "./connections/connection_opener.ts";
 import { type OwnedPool, openOrEvict } from "./connections/idle_eviction.ts";
 import type { ServerConnection } from "./connections/server_connection.ts";
 import type { LimitShare, LimitShares } from "./limit_shares.ts";
@@ -50,7 +54,7 @@ import { QueryWaitTimeout } from "./queue/acquire_errors.ts";
 import { ServerPool } from "./server_pool.ts";
 import { lockChecksOf } from "./stalls/lock_checks.ts";
 
-export interface PoolingEngine extends OpeningEngine {
+export interface PoolingEngine extends ConnectingEngine {
   readonly cancelGuard: CancelGuard;
   readonly gate: Gate;
   /** This engine's share of the configured limits. */

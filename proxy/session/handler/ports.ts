@@ -145,7 +145,7 @@ export interface PooledConnections {
   /** The statement has returned no row, so it has not evaluated its set_config() calls. */
   onSettingsSkipped?(analysis: StatementAnalysis): void;
   /** False if the statement should get another connection than the one that the client has. */
-  isSuitable?(link: NodeLink): boolean;
+  isCompatible?(link: NodeLink): boolean;
   /** The error for the statement, if it would see another client's state on the acquired connection. */
   conflictOn?(link: NodeLink): PgpoolError | undefined;
   /** Whether a block may start on an unsuitable connection, so that it must stay replayable while it reads. */

@@ -47,9 +47,9 @@ const schemaOf = (table: string) => `
   CREATE VIEW ${table}_view AS TABLE ${table};
   CREATE TABLE ${table}_child (id int REFERENCES ${table})`;
 
-/** With an `opening`, each statement runs in a transaction block that begins with it. */
-function loadOf(statements: readonly Statement[], opening?: string): Load {
-  const requestOf = (sql: string) => (opening ? ["BEGIN", opening, sql, "COMMIT"] : [sql]);
+/** With a `preamble`, each statement runs in a transaction block that begins with it. */
+function loadOf(statements: readonly Statement[], preamble?: string): Load {
+  const requestOf = (sql: string) => (preamble ? ["BEGIN", preamble, sql, "COMMIT"] : [sql]);
   return (context, clients) =>
     measure(context, clients, (table, n, client) =>
       requestOf(statements[n % statements.length]?.(table, 1 + (n % 1000), client) ?? ""),

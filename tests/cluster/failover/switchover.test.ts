@@ -82,7 +82,7 @@ async function addConninfo(standby: Postgres, keyword: string, value: string): P
 /** pgpool does not test a connection that has an sslpassword. */
 const skipReplicationProbe = (standby: Postgres) => addConninfo(standby, "sslpassword", "unused");
 
-/** Stalls a switchover after the demotion: the old primary is synchronous but cannot connect. */
+/** Blocks a switchover after the demotion: the old primary is synchronous but cannot connect. */
 async function blockReplicationFrom(primary: Postgres, standby: Postgres): Promise<void> {
   await skipReplicationProbe(standby);
   await makeSynchronous([primary, standby]);

@@ -124,7 +124,7 @@ const vanishing: Act = async (client, ask, random) => {
 };
 
 /** Reads nothing for a while of an answer that fills every buffer on its way. */
-const stalling: Act = async (client, ask, random) => {
+const pausing: Act = async (client, ask, random) => {
   client.pause();
   client.send(frame("Q", cString("SELECT repeat('x', 1000) FROM generate_series(1, 3000)")));
   await Bun.sleep(random(50)); // this is the client's own slowness, not a wait for anything
@@ -151,7 +151,7 @@ const repeating: Act = async (client, _ask, random) => {
 
 const acts = [
   ...[simple, simple, large, several, failing, prepared, prepared, pipelined, pipelined],
-  ...[transaction, vanishing, marking, stalling, repeating, repeating],
+  ...[transaction, vanishing, marking, pausing, repeating, repeating],
 ];
 
 const seed = Math.floor(Math.random() * 2 ** 31);

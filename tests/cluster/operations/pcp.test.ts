@@ -277,7 +277,7 @@ describe("hostile peers", () => {
     );
   });
 
-  test("a thousand stalled peers announcing large packets are cheap and block no logins", async () => {
+  test("a thousand silent peers announcing large packets are cheap and block no logins", async () => {
     const before = memoryOf(pgpool.pid);
     const peers: RawPeer[] = [];
     for (let i = 0; i < 1000; i++) {

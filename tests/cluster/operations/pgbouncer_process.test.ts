@@ -242,9 +242,9 @@ test("client_login_timeout applies to the console until authentication", async (
     writeFileSync(join(dir, "users"), '"admin" "secret"\n');
     writeFileSync(ini, "auth_type = md5\nclient_login_timeout = 1\n", { flag: "a" });
     await admin.rows("RELOAD");
-    const stalled = await RawClient.connect(target);
-    stalled.send(startupPacket(login));
-    expect((await stalled.closed()).at(-1)?.body.toString()).toContain("client_login_timeout");
+    const silent = await RawClient.connect(target);
+    silent.send(startupPacket(login));
+    expect((await silent.closed()).at(-1)?.body.toString()).toContain("client_login_timeout");
     expect(await admin.rows("SHOW VERSION")).toHaveLength(1);
   });
 }, 60_000);

@@ -102,7 +102,7 @@ const setConfig = "SELECT set_config('app.tenant', '7', true)";
 const lookup = "SELECT count(*) FROM users";
 
 /** The statements that begin a block, and an expression with the value that they give it. */
-const openings = {
+const preambles = {
   autocommit: [[], "'none'", "none"],
   BEGIN: [["BEGIN"], "'none'", "none"],
   "SET LOCAL": [["BEGIN", setLocal], "current_setting('application_name')", "shop"],
@@ -147,11 +147,11 @@ test.each([
   ["a shared lookup", "extended", "lazy_transactions"],
 ] as const)("writes after %s (%s, %s) do not stop others", async (name, protocol, on) => {
   await using own = new Scope();
-  const [opening, expression, value] = openings[name];
+  const [preamble, expression, value] = preambles[name];
   const backends = on === "a standby" ? [primary, standby] : [primary];
   const { holder, connect, connectAll } = await start(own, setups[on], backends);
   const [other, victims] = [await connect(), await connectAll(VICTIMS)];
-  const requestOf = (sql: string) => (opening.length > 0 ? [...opening, sql, "COMMIT"] : [sql]);
+  const requestOf = (sql: string) => (preamble.length > 0 ? [...preamble, sql, "COMMIT"] : [sql]);
   // The alias gives each client its own query ID.
   const writeOf = (n: number) =>
     requestOf(`INSERT INTO ${paths[n % paths.length]} AS t${n} VALUES (${n}, ${expression})`);
@@ -244,8 +244,8 @@ test("writes take effect once while locks come and go", async () => {
 const insert = "INSERT INTO recent_orders VALUES (100, current_setting('application_name'))";
 const countOfClient = () => primary.value("SELECT count(*) FROM orders WHERE value = 'shop'");
 
-/** Fills the pool with reads that wait for the lock, and keeps one in the queue. `client` then runs `opening`. */
-async function stall(own: Scope, opening: readonly string[], config: object = {}) {
+/** Fills the pool with reads that wait for the lock, and keeps one in the queue. `client` then runs `preamble`. */
+async function stall(own: Scope, preamble: readonly string[], config: object = {}) {
   const { pgpool, holder, connect, connectAll } = await start(own, config);
   const [client, other, victims] = [await connect(), await connect(), await connectAll(SIZE + 1)];
   await holder.rows("BEGIN; LOCK orders");
@@ -254,7 +254,7 @@ async function stall(own: Scope, opening: readonly string[], config: object = {}
   });
   await eventually(async () => (await waitingOnServer()) === SIZE);
   await other.rows("TABLE users");
-  await run(client, "query", opening);
+  await run(client, "query", preamble);
   const before = evictionCount();
   const untilEvicted = () => eventually(async () => evictionCount() > before);
   const unlock = () => Promise.all([holder.rows("COMMIT"), ...running]);
@@ -326,9 +326,9 @@ test.each([
   ["a write that has used a sequence", [], "INSERT INTO invoices (order_id) VALUES (-1)"],
   ["a block that has written", ["BEGIN", "INSERT INTO users VALUES (7)"], insert],
   ["a block with a snapshot", ["BEGIN ISOLATION LEVEL REPEATABLE READ", setConfig], insert],
-])("%s is not evicted", async (_, opening, sql) => {
+])("%s is not evicted", async (_, preamble, sql) => {
   await using own = new Scope();
-  const { client, other, unlock } = await stall(own, opening);
+  const { client, other, unlock } = await stall(own, preamble);
   const before = evictionCount();
   const running = client.rows(sql);
   const waitedLong = `SELECT count(*) FROM pg_stat_activity

@@ -191,7 +191,7 @@ const listenToMany = Array.from({ length: 100 }, (_, n) => `LISTEN user_${n}`).j
 const untilDedicated = (pgpool: Pgpool) => pgpool.logged(/listens on more than 32 channels/);
 
 test(
-  "a listener with many channels needs no handover, and yields to a stalled pool",
+  "a listener with many channels needs no handover, and yields to clients that wait long",
   withFixture({ default_pool_size: 4, kept_connection_timeout: 1 }, async (fixture) => {
     const { primary, pgpool, connect } = fixture;
     const [client, few] = [await connect(), await connect()];

@@ -201,7 +201,7 @@ test("lastInsertId() works for new clients while others wait for the connection"
       const own = outcome(await exchange(client, bind("pdo"), execute()));
       await client.rows("DEALLOCATE pdo");
       const last = outcome(await client.query("SELECT lastval()"));
-      // A stall can outlast the reservation. Another client's value is never acceptable.
+      // A delay can outlast the reservation. Another client's value is never acceptable.
       if (last === NOT_DEFINED && performance.now() >= reservedUntil) continue;
       expect(last).toBe(own);
       n++;

@@ -294,7 +294,7 @@ describe("logging in", () => {
     });
   });
 
-  test("stalled at the password is aborted on disconnect", async () => {
+  test("waiting at the password is aborted on disconnect", async () => {
     await inLedger(scram, async (pgpool) => {
       const client = await connect(pgpool);
       client.send(startupPacket({ user: "alice", database: "test" }));

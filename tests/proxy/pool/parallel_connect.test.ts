@@ -37,13 +37,13 @@ class ConnectFixture {
 
   /** The nodes that a session would begin with, or why there is none. */
   async logIn(): Promise<string> {
-    const opening = new ParallelConnect(this.stop.signal, (node) => this.#open(node));
+    const attempts = new ParallelConnect(this.stop.signal, (node) => this.#open(node));
     for (const { id, status } of this.state.nodes) {
-      if (status === "up") void opening.begin(id).catch(() => undefined);
+      if (status === "up") void attempts.begin(id).catch(() => undefined);
     }
     try {
-      await connectAllNodes(opening, this, this.stop.signal);
-      return `nodes ${opening.opened.flatMap((backend) => backend?.node ?? [])}`;
+      await connectAllNodes(attempts, this, this.stop.signal);
+      return `nodes ${attempts.opened.flatMap((backend) => backend?.node ?? [])}`;
     } catch (error) {
       return `${error instanceof Error ? error.message : error}, ${this.now < 1000 ? "soon" : "late"}`;
     }

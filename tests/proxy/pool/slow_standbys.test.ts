@@ -8,17 +8,17 @@ import { SlowStandbys } from "../../../proxy/pool/slow_standbys.ts";
 /** Somebody logs in, and node 1 has let them in when `settled` resolves. Returns whom they go without. */
 async function passedOver(settled: Promise<unknown>): Promise<readonly NodeId[]> {
   const doubted: NodeId[] = [];
-  const patience = new SlowStandbys(
+  const slowStandbys = new SlowStandbys(
     async () => false,
     (node) => doubted.push(node),
   );
-  const opening: Pick<ParallelConnect, "settled" | "pending" | "abortPending"> = {
+  const attempts: Pick<ParallelConnect, "settled" | "pending" | "abortPending"> = {
     settled: async () => void (await settled),
     pending: new Set([nodeId(1)]),
     abortPending: () => undefined,
   };
-  await patience.awaitConnections(opening as ParallelConnect, () => true);
-  patience.stop();
+  await slowStandbys.awaitConnections(attempts as ParallelConnect, () => true);
+  slowStandbys.stop();
   return doubted;
 }
 
@@ -26,7 +26,7 @@ test("an unresponsive standby is skipped", async () => {
   expect(await passedOver(new Promise(() => undefined))).toEqual([nodeId(1)]);
 });
 
-test("a response that arrived during a process stall is not a timeout", async () => {
+test("a response that arrived while the event loop was blocked is not a timeout", async () => {
   const server = createServer();
   const connected = once(server, "connection");
   await once(server.listen(0, "127.0.0.1"), "listening");

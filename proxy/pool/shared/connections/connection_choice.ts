@@ -1,9 +1,9 @@
 /** Chooses the idle connection for a borrower. */
-import type { Fit } from "../../../isolation/connection_setup.ts";
+import type { Compatibility } from "../../../isolation/connection_setup.ts";
 import type { SessionSettings } from "../../../server/session_settings.ts";
 import type { Requester, ServerConnection } from "./server_connection.ts";
 
-export interface Chooser extends Requester {
+export interface ConnectionRequest extends Requester {
   /** The settings that the connection must have. A connection that has them already is preferred. */
   readonly settings: SessionSettings;
   /** An idle connection with this `acquireId` is preferred to all others. */
@@ -19,32 +19,48 @@ export interface Chooser extends Requester {
 const NEEDED_MS = 1000;
 
 /** With an infinite `now`, no connection is kept for others. */
-export const suits = (server: ServerConnection, borrower: Chooser, now: number): boolean =>
-  isAcceptable(server.fitFor(borrower), server, now);
+export const canAssign = (
+  server: ServerConnection,
+  borrower: ConnectionRequest,
+  now: number,
+): boolean => isAssignable(server.compatibilityFor(borrower), server, now);
 
-export const isAcceptable = (fit: Fit, { neededAt }: ServerConnection, now: number): boolean =>
-  fit === "good" || (fit === "defines" && now - neededAt >= NEEDED_MS);
+export const isAssignable = (
+  compatibility: Compatibility,
+  { neededAt }: ServerConnection,
+  now: number,
+): boolean =>
+  compatibility === "compatible" ||
+  (compatibility === "defines_setting" && now - neededAt >= NEEDED_MS);
 
-/** The index of the best connection that fits well; -1 if none. */
-export function bestIndex(idle: readonly ServerConnection[], borrower: Chooser): number {
+/** The index of the best connection that is fully compatible; -1 if none. */
+export function bestIndex(idle: readonly ServerConnection[], borrower: ConnectionRequest): number {
   const { preferredAcquireId, settings } = borrower;
   const last = idle.length - 1;
   if (borrower.isPoll) return last > 0 ? last - 1 : last;
   if (preferredAcquireId !== undefined)
     for (let at = last; at >= 0; at--) {
       const server = idle[at] as ServerConnection;
-      if (server.acquireId === preferredAcquireId && server.fitFor(borrower) !== "unfit") return at;
+      if (
+        server.acquireId === preferredAcquireId &&
+        server.compatibilityFor(borrower) !== "incompatible"
+      )
+        return at;
     }
   for (let at = last; at >= 0; at--)
-    if (idle[at]?.state.settings.key === settings.key && idle[at]?.fitFor(borrower) === "good")
+    if (
+      idle[at]?.state.settings.key === settings.key &&
+      idle[at]?.compatibilityFor(borrower) === "compatible"
+    )
       return at;
-  for (let at = last; at >= 0; at--) if (idle[at]?.fitFor(borrower) === "good") return at;
+  for (let at = last; at >= 0; at--)
+    if (idle[at]?.compatibilityFor(borrower) === "compatible") return at;
   return -1;
 }
 
 /** The fallback for `bestIndex`. */
-export const lastSuitableIndex = (
+export const lastAssignableIndex = (
   idle: readonly ServerConnection[],
-  borrower: Chooser,
+  borrower: ConnectionRequest,
   now: number,
-): number => idle.findLastIndex((server) => suits(server, borrower, now));
+): number => idle.findLastIndex((server) => canAssign(server, borrower, now));

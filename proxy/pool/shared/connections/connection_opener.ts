@@ -29,7 +29,7 @@ import type { SlowStandbys } from "../../slow_standbys.ts";
 import { PoolIdentity } from "../pool_identity.ts";
 import { ServerConnection } from "./server_connection.ts";
 
-export interface OpeningEngine extends NodeOpener {
+export interface ConnectingEngine extends NodeOpener {
   readonly state: ClusterState;
   readonly accessValidator: AccessValidator;
   readonly auth: {
@@ -40,7 +40,7 @@ export interface OpeningEngine extends NodeOpener {
   readonly steadyClock: Clock;
 }
 
-type OpenerDeps = { readonly engine: OpeningEngine; readonly log: Log };
+type OpenerDeps = { readonly engine: ConnectingEngine; readonly log: Log };
 
 type PoolLogin = Omit<BackendLogin, "secretFor"> & { readonly pool: PoolSettings };
 

@@ -1,7 +1,7 @@
 /** Records which connections a pool has, and who holds each. It neither opens nor closes them. */
 import type { Clock } from "../../../../core/base/ports.ts";
 import type { Borrower } from "../borrower.ts";
-import { bestIndex, lastSuitableIndex } from "./connection_choice.ts";
+import { bestIndex, lastAssignableIndex } from "./connection_choice.ts";
 import type { ServerConnection } from "./server_connection.ts";
 
 export class PoolConnections {
@@ -9,7 +9,7 @@ export class PoolConnections {
   readonly #idle: ServerConnection[] = [];
   /** Idle connections keep their entry, since Map insertion and deletion allocate. */
   readonly #holders = new Map<ServerConnection, Borrower | undefined>();
-  openingCount = 0;
+  connectingCount = 0;
   /** Whether one of those will replace the pool's only connection. */
   isReplacing = false;
   /** Dedicated login connections that count toward the limits. */
@@ -23,7 +23,7 @@ export class PoolConnections {
 
   /** All connections that count toward the limits. */
   get size(): number {
-    return this.#holders.size + this.openingCount + this.loginCount;
+    return this.#holders.size + this.connectingCount + this.loginCount;
   }
   get openCount(): number {
     return this.#holders.size;
@@ -31,8 +31,8 @@ export class PoolConnections {
   get hasOpen(): boolean {
     return this.#holders.size > 0;
   }
-  get isOpening(): boolean {
-    return this.openingCount > 0;
+  get isConnecting(): boolean {
+    return this.connectingCount > 0;
   }
   get idleCount(): number {
     return this.#idle.length;
@@ -66,12 +66,12 @@ export class PoolConnections {
     return this.#idle.some(({ state }) => state.settings.key === key);
   }
 
-  /** The index in `idle` of the best connection that suits the borrower; -1 if none. */
+  /** The index in `idle` of the best connection that the borrower may get; -1 if none. */
   bestIdleIndex(borrower: Borrower): number {
     const at = bestIndex(this.#idle, borrower);
     return at >= 0 || this.#idle.length === 0
       ? at
-      : lastSuitableIndex(this.#idle, borrower, this.#clock());
+      : lastAssignableIndex(this.#idle, borrower, this.#clock());
   }
 
   /**

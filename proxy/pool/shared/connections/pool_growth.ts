@@ -58,7 +58,7 @@ export class PoolGrowth {
 
   get #needsMore(): boolean {
     const { queue, connections, failures } = this.#deps;
-    return queue.size > connections.openingCount && !failures.isBackingOff;
+    return queue.size > connections.connectingCount && !failures.isBackingOff;
   }
 
   openForNewWaiter(): void {
@@ -70,7 +70,7 @@ export class PoolGrowth {
   get #awaitsPoll(): boolean {
     const { queue, connections } = this.#deps;
     return (
-      queue.size === connections.openingCount + 1 &&
+      queue.size === connections.connectingCount + 1 &&
       connections.borrowers.some(({ isPoll }) => isPoll)
     );
   }
@@ -112,7 +112,7 @@ export class PoolGrowth {
     if (connections.hasOpen) return true;
     if (!capacity.hasRoom) return capacity.isServed && failures.refusal === undefined;
     const now = this.#deps.clock();
-    if (connections.isOpening || now < this.#probedAt + PROBE_MS || !server.isServing())
+    if (connections.isConnecting || now < this.#probedAt + PROBE_MS || !server.isServing())
       return false;
     this.#probedAt = now;
     this.open();
@@ -132,25 +132,25 @@ export class PoolGrowth {
   open(replaced?: ServerConnection): void {
     const { server, connections, queue, caps } = this.#deps;
     const generation = this.#generation;
-    connections.openingCount++;
+    connections.connectingCount++;
     connections.isReplacing ||= replaced !== undefined;
     caps.onResize();
-    const endOpening = () => {
-      connections.openingCount--;
+    const endConnecting = () => {
+      connections.connectingCount--;
       if (replaced !== undefined) connections.isReplacing = false;
     };
     server.open().then(
       (opened) => {
         // While this one still counts, closing the other opens no further one.
         if (replaced !== undefined) this.#deps.onReplaced(replaced);
-        endOpening();
+        endConnecting();
         const isNeeded = queue.size > 0 || server.isServing();
         if (!isNeeded || generation !== this.#generation) opened.backend.close();
         this.add(opened);
         if (opened.backend.closed) caps.admit();
       },
       (error: Error) => {
-        endOpening();
+        endConnecting();
         caps.onResize();
         this.#onOpenFailed(error);
       },
@@ -158,7 +158,7 @@ export class PoolGrowth {
   }
 
   /** The connections that are being opened will be closed. */
-  discardOpening(): void {
+  discardConnecting(): void {
     this.#generation++;
   }
 
@@ -184,7 +184,7 @@ export class PoolGrowth {
     const { server, connections, failures, capacity, listenConnections } = this.#deps;
     const refusedMs = failures.record(error, this.#deps.clock());
     const shouldFailFast =
-      refusedMs >= FULL_MS && !capacity.isServed && !connections.isOpening && server.isStandby();
+      refusedMs >= FULL_MS && !capacity.isServed && !connections.isConnecting && server.isStandby();
     const isReachable = error instanceof AuthenticationFailed;
     const hasOthers = connections.openCount > listenConnections.size;
     failures.isBackingOff =

@@ -1,6 +1,6 @@
 /** A connection in a shared pool. */
 
-import type { Fit } from "../../../isolation/connection_setup.ts";
+import type { Compatibility } from "../../../isolation/connection_setup.ts";
 import { ConnectionState } from "../../../isolation/connection_state.ts";
 import type { Backend } from "../../../server/backend.ts";
 import type { LoginInfo } from "../../access_validator.ts";
@@ -11,7 +11,7 @@ const LIFETIME_JITTER = 0.1;
 export interface Requester {
   /** When its client connected, by `performance.now()`. Undefined if it runs no client's statements. */
   readonly connectedAt?: number;
-  fitOf?(connection: ConnectionState): Fit;
+  compatibilityOf?(connection: ConnectionState): Compatibility;
 }
 
 export class ServerConnection {
@@ -66,8 +66,10 @@ export class ServerConnection {
     return migrations.mayServe(this.backend, connectedAt);
   }
 
-  fitFor(borrower: Requester): Fit {
-    return this.mayServe(borrower) ? (borrower.fitOf?.(this.state) ?? "good") : "unfit";
+  compatibilityFor(borrower: Requester): Compatibility {
+    return this.mayServe(borrower)
+      ? (borrower.compatibilityOf?.(this.state) ?? "compatible")
+      : "incompatible";
   }
 
   /** Prevents reuse: the pool closes the connection on release. Cannot be undone. */

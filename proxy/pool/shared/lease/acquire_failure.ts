@@ -31,7 +31,7 @@ export function onAcquireFailed(host: LeaseHost, lease: Lease, error: Error): vo
  * For a client that holds a connection to the primary. The holders of all standby connections may be
  * waiting for that connection or for its locks, which no server can detect.
  */
-export function leaveStalledStandby(session: Session, awaited: Lease): void {
+export function leaveExhaustedStandby(session: Session, awaited: Lease): void {
   const link = session.currentLinks()[awaited.node];
   if (link === undefined || link === session.primaryLink) return;
   awaited.cancelWait({ isRerouted: true });

@@ -5,7 +5,7 @@
 
 import type { StatementAnalysis } from "../../../../core/sql/analysis/analyze.ts";
 import type { ConnectionSetup } from "../../../isolation/connection_setup.ts";
-import type { Chooser } from "../connections/connection_choice.ts";
+import type { ConnectionRequest } from "../connections/connection_choice.ts";
 import { RESERVATION_MS } from "../connections/reservations.ts";
 import type { ServerConnection } from "../connections/server_connection.ts";
 import type { ServerPool } from "../server_pool.ts";
@@ -74,12 +74,14 @@ export class Affinity {
     this.#pool.reserve(server, () => this.#expireReservation());
   }
 
-  takeReserved(borrower: Chooser): ServerConnection | undefined {
+  takeReserved(borrower: ConnectionRequest): ServerConnection | undefined {
     const reservation = this.#reservation;
     if (reservation?.server === undefined) return undefined;
     const { server, deadline = Number.POSITIVE_INFINITY } = reservation;
-    const isFit = server.state.canApply(borrower.settings) && server.fitFor(borrower) !== "unfit";
-    if (isFit && this.#pool.now < deadline && this.#pool.reservations.remove(server)) {
+    const isCompatible =
+      server.state.canApply(borrower.settings) &&
+      server.compatibilityFor(borrower) !== "incompatible";
+    if (isCompatible && this.#pool.now < deadline && this.#pool.reservations.remove(server)) {
       reservation.server = undefined;
       return server;
     }

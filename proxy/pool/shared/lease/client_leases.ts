@@ -23,7 +23,7 @@ import { Listener } from "../listen/listener.ts";
 import { QueuePosition } from "../queue/queue_position.ts";
 import type { ServerPool } from "../server_pool.ts";
 import type { LoginResult, PoolingEngine, UserPools } from "../user_pools.ts";
-import { leaveStalledStandby, onAcquireFailed } from "./acquire_failure.ts";
+import { leaveExhaustedStandby, onAcquireFailed } from "./acquire_failure.ts";
 import { Lease, type LeaseHost, type LeaseOwner } from "./lease.ts";
 import type { ReleasingClient } from "./lease_cleanup.ts";
 import { release, tryFastRelease } from "./lease_release.ts";
@@ -129,7 +129,7 @@ export class ClientLeases
     const { config } = this.pools.engine;
     if (!config.connection_cache) return false;
     if (server.isOutdated || this.state.hasPermanentState(node)) return false;
-    lease.disown();
+    lease.detach();
     void resetAndRelease(server, lease.pool, config, this.host.log);
     return true;
   }
@@ -208,7 +208,7 @@ export class ClientLeases
     return false;
   }
 
-  /** Releases idle connections to other servers, once the session has stalled the message. */
+  /** Releases idle connections to other servers, once the session has buffered the waiting message. */
   #onWait(): void {
     const { state } = this;
     for (const lease of this.#leases) {
@@ -267,8 +267,8 @@ export class ClientLeases
     this.state.onSettingsSkipped(analysis);
   }
 
-  isSuitable({ id }: NodeLink): boolean {
-    return this.#leases[id]?.isSuitable !== false;
+  isCompatible({ id }: NodeLink): boolean {
+    return this.#leases[id]?.isCompatible !== false;
   }
 
   conflictOn({ id }: NodeLink): PgpoolError | undefined {
@@ -361,9 +361,10 @@ export class ClientLeases
       if (server !== undefined && session.primaryLink.id === lease.node)
         this.state.sendChangedParameters(session, server.state);
       // Only the general path can fail a statement on a connection that was the last resort.
-      const isFit =
-        lease.pool.openFailures.refusal === undefined || server?.fitFor(lease) !== "unfit";
-      if (server !== undefined && isFit && session.connectionAcquired(lease)) return;
+      const isCompatible =
+        lease.pool.openFailures.refusal === undefined ||
+        server?.compatibilityFor(lease) !== "incompatible";
+      if (server !== undefined && isCompatible && session.connectionAcquired(lease)) return;
       session.nodesChanged();
       this.#releaseIfIdle(); // the route may have changed
     } catch (error) {
@@ -407,8 +408,8 @@ export class ClientLeases
     if (isUnbalanced(session, live)) this.rebalance("client");
     this.#rebalancing?.tick();
     const awaited = this.#awaited;
-    if (awaited?.pool.waiters.isStalled === true && this.serverOf(session.primaryLink.id))
-      session.run(() => leaveStalledStandby(session, awaited));
+    if (awaited?.pool.waiters.hasLongWait === true && this.serverOf(session.primaryLink.id))
+      session.run(() => leaveExhaustedStandby(session, awaited));
     if (awaited?.hasUnsent === false)
       session.run(() => session.requests.rebalanceWaiting?.(awaited.node));
     if (session.busy) return;

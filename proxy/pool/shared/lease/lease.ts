@@ -22,8 +22,8 @@ import type {
   ResponseObserver,
 } from "../../../isolation/client_state.ts";
 import {
+  type Compatibility,
   ConnectionSetup,
-  type Fit,
   type SetupObserver,
 } from "../../../isolation/connection_setup.ts";
 import type { ConnectionState } from "../../../isolation/connection_state.ts";
@@ -33,7 +33,7 @@ import { flushMessage } from "../../../session/protocol/internal_messages.ts";
 import { cancelled } from "../../../session/protocol/messages.ts";
 import { type Conn, type ConnHandler, noopHandler } from "../../../transport/conn.ts";
 import type { Borrower } from "../borrower.ts";
-import { isAcceptable } from "../connections/connection_choice.ts";
+import { isAssignable } from "../connections/connection_choice.ts";
 import type { ServerConnection } from "../connections/server_connection.ts";
 import type { QueuePosition } from "../queue/queue_position.ts";
 import type { ServerPool } from "../server_pool.ts";
@@ -173,19 +173,19 @@ export class Lease implements Conn, Borrower, ConnHandler, ClientLease, SetupObs
     this.setup.isInFastPathBlock = !isAlone;
   }
 
-  fitOf(connection: ConnectionState): Fit {
-    return this.setup.fitOf(connection);
+  compatibilityOf(connection: ConnectionState): Compatibility {
+    return this.setup.compatibilityOf(connection);
   }
 
   /** Whether the next statement should run on the acquired connection. */
-  get isSuitable(): boolean {
+  get isCompatible(): boolean {
     const { server, setup } = this;
     if (server === undefined || this.isBusy) return true;
-    const fit = this.fitOf(server.state);
-    // A block that has started on any connection must not use up one that others need.
-    if (!setup.defersChoice) return fit !== "unfit";
+    const compatibility = this.compatibilityOf(server.state);
+    // A block that started on any connection must not define a setting on one that others need without it.
+    if (!setup.defersChoice) return compatibility !== "incompatible";
     const { now } = this.pool;
-    if (!isAcceptable(fit, server, now)) return false;
+    if (!isAssignable(compatibility, server, now)) return false;
     if (setup.needsUndefinedSetting) server.neededAt = now;
     return true;
   }
@@ -408,7 +408,7 @@ export class Lease implements Conn, Borrower, ConnHandler, ClientLease, SetupObs
   }
 
   /** Like `release`, for a connection that already has another borrower. */
-  disown(): void {
+  detach(): void {
     this.#detachServer();
     this.release();
   }

@@ -141,7 +141,7 @@ export class LeaseCleanup {
 
   #finish(outcome: Outcome): void {
     if (outcome === "adopted") {
-      this.#lease.disown();
+      this.#lease.detach();
       this.#resumeSession();
       return;
     }

@@ -92,7 +92,7 @@ export class Listener implements Subscriber {
     if (
       node === undefined ||
       !isLive(node) ||
-      pool.waiters.isStalled ||
+      pool.waiters.hasLongWait ||
       pool.capacity.exceedsListenQuota
     )
       this.#dedicatedId = undefined;

@@ -9,7 +9,7 @@ import type { Waiters } from "./waiters.ts";
 
 type FailureDeps = {
   readonly waiters: Waiters;
-  readonly connections: { readonly size: number; readonly openingCount: number };
+  readonly connections: { readonly size: number; readonly connectingCount: number };
   readonly stalls: Pick<StallReserve, "isActive" | "isAmongEligible">;
   readonly caps: Pick<PoolCaps, "reachedLimit">;
   clock(): number;
@@ -31,7 +31,7 @@ export class WaitFailures {
   limitQueue(borrower: Borrower): void {
     const { waiters, connections } = this.#deps;
     const { maxWaiting } = this.#deps.limits();
-    const queued = waiters.queue.size - waiters.internalCount - connections.openingCount;
+    const queued = waiters.queue.size - waiters.internalCount - connections.connectingCount;
     if (maxWaiting > 0 && queued > maxWaiting) this.#rejectLater(borrower);
   }
 

@@ -8,7 +8,7 @@ import { nextTicket } from "./queue_position.ts";
 import { WaitQueue } from "./wait_queue.ts";
 
 /** A wait this long suggests that the holders will not release their connections soon. */
-export const STALLED_MS = 2000;
+export const LONG_WAIT_MS = 2000;
 /** Matching settings let at most this many clients overtake a waiter, during its first `OVERTAKE_MS`. */
 export const OVERTAKERS_MAX = 16;
 const OVERTAKE_MS = 100;
@@ -49,9 +49,9 @@ export class Waiters {
   get since(): number | undefined {
     return this.queue.sinceExcept(this.#background);
   }
-  get isStalled(): boolean {
+  get hasLongWait(): boolean {
     const { since } = this;
-    return since !== undefined && this.#clock() - since >= STALLED_MS;
+    return since !== undefined && this.#clock() - since >= LONG_WAIT_MS;
   }
 
   isUrgent(borrower: Borrower): boolean {

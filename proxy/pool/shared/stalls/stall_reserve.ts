@@ -88,7 +88,7 @@ export class StallReserve {
     if (!this.isActive) return false;
     const { connections } = this.#deps;
     const { size, reserve, stallReserve } = this.#deps.limits();
-    if (connections.idleCount > 0 || connections.isOpening) return false;
+    if (connections.idleCount > 0 || connections.isConnecting) return false;
     const max = size + reserve + this.#tracker.reserveSize;
     return connections.size < max && this.#leased.size < stallReserve && this.first !== undefined;
   }
@@ -210,7 +210,7 @@ export class StallReserve {
     for (const server of this.#leased.keys()) if (!connections.has(server)) this.onDropped(server);
     // The clients of a worker that has lent its connections to this one may be waiting too.
     const isAwaited =
-      waiters.queue.size > connections.openingCount || limits.size > limits.baseSize;
+      waiters.queue.size > connections.connectingCount || limits.size > limits.baseSize;
     if (limits.stallReserve > 0 && (wasActive || isAwaited))
       this.#tracker.sample(connections.holders, limits, now);
     else this.#tracker.reset();

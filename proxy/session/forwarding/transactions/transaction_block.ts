@@ -361,16 +361,16 @@ export class TransactionBlock implements BlockLocation {
     const { leases } = ports;
     const log = this.replayLog;
     this.#announce(use);
-    if (leases?.isSuitable === undefined) return true;
+    if (leases?.isCompatible === undefined) return true;
     if (log === undefined) {
       const mayEndSegment = this.#hasJustEnded && segment.isOpen;
-      return !mayEndSegment || leases.isSuitable(link) || this.#closeSegment();
+      return !mayEndSegment || leases.isCompatible(link) || this.#closeSegment();
     }
     const chosenFor = this.#chosenFor;
     const isChosen = chosenFor?.use === use && chosenFor.analysis === analysis;
     if (isChosen || use === "none" || this.transactionStatus === "E") return true;
     if (leases.isFree(link.id)) this.#chosenFor = { analysis, use };
-    if (leases.isSuitable(link)) return true;
+    if (leases.isCompatible(link)) return true;
     if (!responses.empty || segment.isOpen) return this.#closeSegment();
     if (link === this.link) return this.#leaveChecked(link, log, protocol);
     this.#chosenFor = { analysis, use };

@@ -1,4 +1,5 @@
 import { expect, test } from "bun:test";
+import { StuckStandbyDetector } from "../../../../core/failover/synchronous/stuck_standbys.ts";
 import {
   type Candidate,
   nextSynchronousStep,
@@ -7,7 +8,6 @@ import {
 } from "../../../../core/failover/synchronous/synchronous_mode.ts";
 import { parseSynchronousRecord } from "../../../../core/failover/synchronous/synchronous_record.ts";
 import { ReplayTracker } from "../../../../core/failover/synchronous/synchronous_replay.ts";
-import { StallDetector } from "../../../../core/failover/synchronous/synchronous_stalls.ts";
 
 const lsn = 2n ** 30n;
 const lineage = { systemIdentifier: "1", timeline: 2 };
@@ -63,7 +63,7 @@ test.each<[string, Scenario, string]>([
   ],
   ["a lagging standby does not join", { senders: [sender("a"), sender("b", 0n)] }, "done"],
   ["a standby that only pgpool cannot reach stays", { health: "unknown" }, "done"],
-  ["a stalled standby is removed", { health: "stalled" }, "[] ''"],
+  ["a stuck standby is removed", { health: "stuck" }, "[] ''"],
   ["a disconnected standby stays while it responds", { senders: [] }, "done"],
   ["or while it catches up", { senders: [{ ...sender("a"), isStreaming: false }] }, "done"],
   [
@@ -73,10 +73,14 @@ test.each<[string, Scenario, string]>([
   ],
   ["one that does not respond is removed", { senders: [], health: "unknown" }, "[] ''"],
   ["unless the primary has just started too", { primary: restarted, health: "unknown" }, "done"],
-  ["a detached one is removed even then", { primary: restarted, health: "unfit" }, "[] ''"],
-  ["one that does not reconnect is removed", { senders: [], health: "stalled" }, "[] ''"],
+  ["a detached one is removed even then", { primary: restarted, health: "ineligible" }, "[] ''"],
+  ["one that does not reconnect is removed", { senders: [], health: "stuck" }, "[] ''"],
   ["an unrecorded one is not awaited", { senders: [], record: undefined }, "[] ''"],
-  ["strict mode keeps the last standby", { mode: "strict", senders: [], health: "unfit" }, "done"],
+  [
+    "strict mode keeps the last standby",
+    { mode: "strict", senders: [], health: "ineligible" },
+    "done",
+  ],
   ["a duplicate name voids the record", { mode: "strict", senders: duplicates }, "[]"],
   ["an older timeline's record is void", { record: { ...record, timeline: 1 } }, "[]"],
   [
@@ -118,30 +122,30 @@ test("the replayed position decreases when the primary and its standby were both
   expect(tracker.replayedBy(record)).toBe(3n);
 });
 
-test("a standby is stalled only if it is behind and makes no progress", () => {
-  const detector = new StallDetector();
-  const stalledAt = (now: number) =>
+test("a standby is stuck only if it is behind and makes no progress", () => {
+  const detector = new StuckStandbyDetector();
+  const stuckAt = (now: number) =>
     detector.update(
       primaryWith([sender("a"), sender("slow", BigInt(now)), sender("stuck", 1n)]),
       now,
     );
-  expect([0, 4999, 5000].map(stalledAt)).toEqual([[], [], ["stuck"]]);
+  expect([0, 4999, 5000].map(stuckAt)).toEqual([[], [], ["stuck"]]);
 });
 
 test("a required standby has five seconds to stream again, after each restart of the primary", () => {
-  const detector = new StallDetector();
-  const stalledAt = (now: number, uptimeMs: number, senders: readonly WalSender[] = []) =>
+  const detector = new StuckStandbyDetector();
+  const stuckAt = (now: number, uptimeMs: number, senders: readonly WalSender[] = []) =>
     detector.update({ ...primaryWith(senders), uptimeMs }, now);
-  expect(stalledAt(0, 60_000, [sender("a", 1n)])).toEqual([]);
-  expect(stalledAt(9000, 69_000)).toEqual([]);
-  expect(stalledAt(20_000, 100)).toEqual([]);
-  expect(stalledAt(24_000, 4100)).toEqual([]);
-  expect(stalledAt(25_000, 5100, [{ ...sender("a", 2n), isStreaming: false }])).toEqual(["a"]);
-  expect(stalledAt(26_000, 6100, [sender("a")])).toEqual([]);
+  expect(stuckAt(0, 60_000, [sender("a", 1n)])).toEqual([]);
+  expect(stuckAt(9000, 69_000)).toEqual([]);
+  expect(stuckAt(20_000, 100)).toEqual([]);
+  expect(stuckAt(24_000, 4100)).toEqual([]);
+  expect(stuckAt(25_000, 5100, [{ ...sender("a", 2n), isStreaming: false }])).toEqual(["a"]);
+  expect(stuckAt(26_000, 6100, [sender("a")])).toEqual([]);
 });
 
-test("each stall is taken once", () => {
-  const detector = new StallDetector();
+test("each stuck standby is taken once", () => {
+  const detector = new StuckStandbyDetector();
   const takenAt = (now: number, flushLsn: bigint) => {
     detector.update(primaryWith([sender("a", flushLsn)]), now);
     return detector.takeNew();

@@ -61,7 +61,7 @@ test("the clients of several workers are shown as those of one pgpool", () => {
   for (const [at, count] of Object.entries(reasons))
     expect(node.reasons[Number(at)]).toBe(2 * count);
   expect(joined.serverPools()).toEqual([
-    { ...shared, clients: 6, inUse: 2, idle: 4, timeouts: 2, waitingInternal: 0, opening: 0 },
+    { ...shared, clients: 6, inUse: 2, idle: 4, timeouts: 2, waitingInternal: 0, connecting: 0 },
   ]);
   expect(joined.times().requests).toEqual({ bounds: [1, 2], counts: [2, 0, 4], sum: 6 });
   expect(joined.times().databases.get("app")).toMatchObject({ queries: 4, sent: 40 });

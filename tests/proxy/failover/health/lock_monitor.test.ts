@@ -28,9 +28,9 @@ function setUp(read: () => LockReport, sr_check_user = "monitor") {
       return read();
     },
   });
-  const run = async (count: number, newestStallMs: (seconds: number) => number | undefined) => {
+  const run = async (count: number, newestSlowMs: (seconds: number) => number | undefined) => {
     for (const end = seconds + count; seconds < end; seconds++) {
-      monitor.tick(newestStallMs(seconds));
+      monitor.tick(newestSlowMs(seconds));
       await new Promise((resolve) => setImmediate(resolve));
     }
   };
@@ -38,12 +38,12 @@ function setUp(read: () => LockReport, sr_check_user = "monitor") {
 }
 
 test.each<[string, (seconds: number) => number | undefined, number[]]>([
-  ["no stall", () => undefined, []],
+  ["no slow statement", () => undefined, []],
   ["one long query", (seconds) => 1000 * seconds, [0, 30]],
   ["a series of slow queries", () => 0, [0, 5, 10, 15, 20, 25, 30]],
-])("checks are rate-limited: %s", async (_, stall, expected) => {
+])("checks are rate-limited: %s", async (_, slowMs, expected) => {
   const { run, checkedAt } = setUp(() => ({ chains: [] }));
-  await run(32, stall);
+  await run(32, slowMs);
   expect(checkedAt).toEqual(expected);
 });
 

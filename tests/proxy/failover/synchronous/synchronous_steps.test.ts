@@ -1,4 +1,4 @@
-/** Overlapping leaders run synchronous_mode against a simulated primary, and stall or crash at any step. */
+/** Overlapping leaders run synchronous_mode against a simulated primary, and pause or crash at any step. */
 import { expect, test } from "bun:test";
 import { setImmediate } from "node:timers/promises";
 import { parseSyncNames } from "../../../../core/failover/synchronous/synchronous.ts";

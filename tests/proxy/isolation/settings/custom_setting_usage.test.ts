@@ -6,6 +6,6 @@ test.each([
   [100, 1],
 ])("connections that are used up every %d ms are reported %d times", (intervalMs, expected) => {
   const usage = new CustomSettingUsage();
-  const reports = Array.from({ length: 2000 }, (_, n) => usage.onConnectionUsedUp(n * intervalMs));
+  const reports = Array.from({ length: 2000 }, (_, n) => usage.onFirstDefinition(n * intervalMs));
   expect(reports.filter(Boolean).length).toBe(expected);
 });

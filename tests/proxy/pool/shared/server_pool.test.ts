@@ -109,22 +109,23 @@ test("a poll neither enlarges the pool nor changes which connection is next", as
   expect(new Client().ask(pool).server === only).toBe(true);
 });
 
-/** Fills the pool with idle connections, and returns a client that none of them fits. */
-async function unfitClientOf({ pool }: Fixture, count: number) {
+/** Fills the pool with idle connections, and returns a client with which none of them is compatible. */
+async function incompatibleClientOf({ pool }: Fixture, count: number) {
   const clients = Array.from({ length: count }, () => new Client().ask(pool));
   await settle();
-  const unfit = clients.map(({ server }) => server as ServerConnection);
-  for (const server of unfit) pool.release(server);
-  const fitOf = (state: object) => (unfit.some((each) => each.state === state) ? "unfit" : "good");
-  return { unfit, client: Object.assign(new Client(), { connectedAt: 0, fitOf }) };
+  const incompatible = clients.map(({ server }) => server as ServerConnection);
+  for (const server of incompatible) pool.release(server);
+  const compatibilityOf = (state: object) =>
+    incompatible.some((each) => each.state === state) ? "incompatible" : "compatible";
+  return { incompatible, client: Object.assign(new Client(), { connectedAt: 0, compatibilityOf }) };
 }
 
-test.each([1, 4])("a pool of %d replaces one connection that does not fit", async (size) => {
+test.each([1, 4])("a pool of %d replaces one incompatible connection", async (size) => {
   const fixture = new Fixture({ size });
-  const { client, unfit } = await unfitClientOf(fixture, size);
+  const { client, incompatible } = await incompatibleClientOf(fixture, size);
   client.ask(fixture.pool);
   await settle();
-  expect(unfit).not.toContain(client.server);
+  expect(incompatible).not.toContain(client.server);
   expect([client.server !== undefined, fixture.pool.connections.size, fixture.opened]).toEqual([
     true,
     size,
@@ -140,7 +141,7 @@ test.each([
 ])("after error %s, a pool of %d keeps %d connections and uses them", async (code, size, kept) => {
   const fixture = new Fixture({ size });
   const { pool } = fixture;
-  const { client, unfit } = await unfitClientOf(fixture, size);
+  const { client, incompatible } = await incompatibleClientOf(fixture, size);
   fixture.fails = new BackendRefused(
     "",
     "",
@@ -154,7 +155,7 @@ test.each([
   }
   await settle();
   expect([client.error, pool.connections.size]).toEqual([undefined, kept]);
-  expect(unfit).toContain(client.server as ServerConnection);
+  expect(incompatible).toContain(client.server as ServerConnection);
 });
 
 test("the pool respects its size and serves clients in FIFO order", async () => {
@@ -291,7 +292,7 @@ test("a full server is retried without rejecting clients", async () => {
   await settle();
   expect(client.error).toBeUndefined();
   new Client().ask(fixture.pool);
-  expect(fixture.pool.connections.isOpening).toBe(false);
+  expect(fixture.pool.connections.isConnecting).toBe(false);
   fixture.fails = undefined;
   fixture.pool.tick();
   await settle();
@@ -398,7 +399,7 @@ test("min_pool_size opens nothing without clients, or once the server has denied
   const fixture = new Fixture({ min: 1 });
   fixture.keepsMin = false;
   fixture.pool.tick();
-  expect(fixture.pool.connections.isOpening).toBe(false);
+  expect(fixture.pool.connections.isConnecting).toBe(false);
   fixture.keepsMin = true;
   fixture.fails = new BackendRefused(
     "",
@@ -406,10 +407,10 @@ test("min_pool_size opens nothing without clients, or once the server has denied
     errorResponse({ severity: "FATAL", code: "3D000", message: "dropped" }),
   );
   fixture.pool.tick();
-  expect(fixture.pool.connections.isOpening).toBe(true);
+  expect(fixture.pool.connections.isConnecting).toBe(true);
   await settle();
   fixture.pool.tick();
-  expect(fixture.pool.connections.isOpening).toBe(false);
+  expect(fixture.pool.connections.isConnecting).toBe(false);
 });
 
 test.each([true, false])(
@@ -442,7 +443,7 @@ test("a background query is not a waiting client, and does not open the reserve"
 
   new Client().ask(pool);
   pool.tick();
-  expect([pool.waiters.since, pool.waiters.isStalled, pool.connections.size]).toEqual([
+  expect([pool.waiters.since, pool.waiters.hasLongWait, pool.connections.size]).toEqual([
     6000,
     false,
     1,
@@ -540,12 +541,12 @@ test("waiters are served after temp_buffers rules out the last idle connection",
   await settle();
   const [last, ...leased] = holders.map(({ server }) => server as ServerConnection);
   const { state, backend } = last as ServerConnection;
-  const unfitFor = (states: readonly object[]) =>
+  const incompatibleWith = (states: readonly object[]) =>
     Object.assign(new Client(), {
-      fitOf: (each: object) => (states.includes(each) ? "unfit" : "good"),
+      compatibilityOf: (each: object) => (states.includes(each) ? "incompatible" : "compatible"),
     }).ask(pool);
   const states = leased.map((each) => each.state);
-  const waiters = [unfitFor([state, ...states]), unfitFor(states)];
+  const waiters = [incompatibleWith([state, ...states]), incompatibleWith(states)];
   state.canApply = () => false;
   pool.release(last as ServerConnection);
   expect(backend.closed).toBe(true);

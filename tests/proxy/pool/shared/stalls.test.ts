@@ -65,8 +65,8 @@ function simulate(durationOf: (sql: string) => number, own = {}) {
     server: ServerConnection | undefined;
     sql: string;
     /** A block runs this statement first, which takes one step. */
-    opening: string | undefined;
-    hasOpened = false;
+    preamble: string | undefined;
+    hasRunPreamble = false;
     isEvictable: boolean | undefined = true;
     isCanceled = false;
     evictions = 0;
@@ -80,7 +80,10 @@ function simulate(durationOf: (sql: string) => number, own = {}) {
     }
     get queryId() {
       if (this.awaitsBegin) return undefined;
-      return (this.hasOpened ? this.sql : (this.opening ?? this.sql)).replace(/= \d+/g, "= $");
+      return (this.hasRunPreamble ? this.sql : (this.preamble ?? this.sql)).replace(
+        /= \d+/g,
+        "= $",
+      );
     }
     retryBegin() {
       this.awaitsBegin = this.isWaiting = false;
@@ -100,15 +103,15 @@ function simulate(durationOf: (sql: string) => number, own = {}) {
     }
     step() {
       const { server } = this;
-      if (server !== undefined && this.opening !== undefined && !this.hasOpened)
-        this.hasOpened = true;
+      if (server !== undefined && this.preamble !== undefined && !this.hasRunPreamble)
+        this.hasRunPreamble = true;
       else if (server !== undefined && this.isCanceled) {
         [this.server, this.isCanceled] = [undefined, false];
         this.evictions++;
         pool.release(server);
         this.step();
       } else if (server !== undefined && now - this.startedAt >= durationOf(this.sql)) {
-        [this.server, this.hasOpened] = [undefined, false];
+        [this.server, this.hasRunPreamble] = [undefined, false];
         this.completed++;
         pool.release(server);
       } else if (server === undefined && !this.isWaiting && this.completed < this.limit) {
@@ -184,9 +187,9 @@ test.each(cases)(
 
 test("blocks that begin with the same statement are evicted where they wait", async () => {
   const scene = simulate((sql) => (sql === "TABLE users" ? STEP_MS : Infinity));
-  const opening = "SET LOCAL app.tenant = 1";
-  scene.start(40, (n) => `TABLE orders${n % 10}`, { opening });
-  const others = scene.start(2, () => "TABLE users", { opening });
+  const preamble = "SET LOCAL app.tenant = 1";
+  scene.start(40, (n) => `TABLE orders${n % 10}`, { preamble });
+  const others = scene.start(2, () => "TABLE users", { preamble });
   await scene.pass(5000);
   expect(fewest(others)).toBeGreaterThan(50);
 });
@@ -196,7 +199,7 @@ test("a statement that cannot be evicted takes one connection of the reserve", a
   scene.start(SIZE, () => "TABLE orders");
   const calls = scene.start(10, () => "CALL checkout()", { isEvictable: false });
   const blocks = scene.start(10, () => "UPDATE orders SET n = 1", {
-    opening: "INSERT INTO audit DEFAULT VALUES",
+    preamble: "INSERT INTO audit DEFAULT VALUES",
     isEvictable: false,
   });
   const others = scene.start(1, () => "TABLE users");

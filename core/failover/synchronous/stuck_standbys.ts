@@ -4,17 +4,17 @@
  */
 
 import { requiredNames } from "./synchronous.ts";
-import { STALL_TIMEOUT_MS, type SynchronousPrimary, senderOf } from "./synchronous_mode.ts";
+import { STUCK_TIMEOUT_MS, type SynchronousPrimary, senderOf } from "./synchronous_mode.ts";
 
 type Position = bigint | "disconnected";
 
-export class StallDetector {
+export class StuckStandbyDetector {
   /** The standbys that are behind, and since when they have been at that position. */
   #behind = new Map<string, { readonly position: Position; readonly since: number }>();
-  #stalled: readonly string[] = [];
+  #stuck: readonly string[] = [];
   #taken: readonly string[] = [];
 
-  /** Returns the names of the stalled standbys. */
+  /** Returns the names of the stuck standbys. */
   update(primary: SynchronousPrimary, now: number): readonly string[] {
     const entries = [...positionsBehind(primary)].map(([name, position]) => {
       const before = this.#behind.get(name);
@@ -22,17 +22,17 @@ export class StallDetector {
     });
     this.#behind = new Map(entries);
     // No standby can make progress while the primary is down.
-    this.#stalled = entries.flatMap(([name, { since }]) =>
-      Math.min(now - since, primary.uptimeMs) >= STALL_TIMEOUT_MS ? name : [],
+    this.#stuck = entries.flatMap(([name, { since }]) =>
+      Math.min(now - since, primary.uptimeMs) >= STUCK_TIMEOUT_MS ? name : [],
     );
-    this.#taken = this.#taken.filter((name) => this.#stalled.includes(name));
-    return this.#stalled;
+    this.#taken = this.#taken.filter((name) => this.#stuck.includes(name));
+    return this.#stuck;
   }
 
-  /** Returns the standbys that have stalled since the previous call. */
+  /** Returns the standbys that have become stuck since the previous call. */
   takeNew(): readonly string[] {
-    const names = this.#stalled.filter((name) => !this.#taken.includes(name));
-    this.#taken = this.#stalled;
+    const names = this.#stuck.filter((name) => !this.#taken.includes(name));
+    this.#taken = this.#stuck;
     return names;
   }
 }

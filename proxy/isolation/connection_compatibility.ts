@@ -2,8 +2,8 @@
  * Decides which connections can serve one client. A server process keeps three things that no command
  * resets: the custom settings that were ever defined, the variable types of compiled functions, and its ID.
  *
- * Only the next statement is known. While a block can still move, its connection must suit only that
- * statement. Otherwise it must suit any that may follow.
+ * Only the next statement is known. While a block can still move, its connection must be compatible only with
+ * that statement. Otherwise it must be compatible with any that may follow.
  */
 import { PgpoolError } from "../../core/base/errors.ts";
 import type { Log } from "../../core/base/ports.ts";
@@ -24,13 +24,13 @@ import type { ConnectionState } from "./connection_state.ts";
 import type { PoolContext } from "./pool_context.ts";
 import { DefinedSettings } from "./settings/defined_settings.ts";
 
-/** `defines`: the client would define a setting there, which makes it unfit for some others. */
-export type Fit = "good" | "defines" | "unfit";
+/** `defines_setting`: the client would define a setting there, which makes it incompatible with some others. */
+export type Compatibility = "compatible" | "defines_setting" | "incompatible";
 
 /** Bounds the memory of one long transaction. */
 const UNSCANNED_MAX = 100;
 const READS_MAX = 16;
-/** A client with more transaction blocks can afford to use up one connection per setting. */
+/** A client with more transaction blocks justifies one new connection per setting. */
 const NEW_CLIENT_BLOCKS = 20;
 
 const PID_SQL_LENGTH_MAX = 4096;
@@ -48,7 +48,7 @@ interface Client {
   readonly host: { readonly log: Pick<Log, "write"> };
 }
 
-export class ConnectionFit {
+export class ConnectionCompatibility {
   readonly #client: Client;
   /** What a connection of the client's own would have. */
   #defined = new DefinedSettings();
@@ -82,7 +82,7 @@ export class ConnectionFit {
     this.#client = client;
   }
 
-  inherit(from: ConnectionFit): void {
+  inherit(from: ConnectionCompatibility): void {
     this.#defined = from.#defined;
     this.#readsAll = from.#readsAll;
   }
@@ -138,21 +138,26 @@ export class ConnectionFit {
 
   // ---------------------------------------------------------------- choosing
 
-  of({ backend: { node }, definedSettings, compiledFunctions, pidHolder }: ConnectionState): Fit {
-    if (pidHolder !== undefined && pidHolder !== this.#identity) return "unfit";
+  of({
+    backend: { node },
+    definedSettings,
+    compiledFunctions,
+    pidHolder,
+  }: ConnectionState): Compatibility {
+    if (pidHolder !== undefined && pidHolder !== this.#identity) return "incompatible";
     const { implicitCode, customSettings, usedPaths } = this.#client.pool;
     const { ambiguousTypes: types } = implicitCode.catalog.migrations;
     if (
       types &&
       this.#needsTypes(node, types) &&
-      !compiledFunctions.suits(types, usedPaths, this.#nextPath)
+      !compiledFunctions.isCompatible(types, usedPaths, this.#nextPath)
     )
-      return "unfit";
-    if (this.#rejectsAny(node, definedSettings)) return "unfit";
+      return "incompatible";
+    if (this.#rejectsAny(node, definedSettings)) return "incompatible";
     for (const name of customSettings.defined.names)
       if (!definedSettings.has(name) && this.#isUnguarded(node, name) && this.#accepts(node, name))
-        return "defines";
-    return "good";
+        return "defines_setting";
+    return "compatible";
   }
 
   /** Whether other clients have defined a setting that this one needs undefined. */
@@ -261,8 +266,8 @@ export class ConnectionFit {
     const change = next && pathChangeOf(next);
     const { path: current } = this.#blockPath ?? { path: searchPathOf(this.#client.settings) };
     const path = change ? pathAfter(change, this.#nextSql) : current;
-    const isBlind = next === undefined || path === undefined || hidesPath(next);
-    return { path, isBlind, isLast: this.#staysMovable || this.wholeTransaction !== undefined };
+    const isUncertain = next === undefined || path === undefined || hidesPath(next);
+    return { path, isUncertain, isLast: this.#staysMovable || this.wholeTransaction !== undefined };
   }
 
   // ---------------------------------------------------------------- conflicts
@@ -371,8 +376,10 @@ export class ConnectionFit {
       this.#assignedOnce ??= new Set();
       this.#assignedOnce.add(name);
     } else this.#assignedOnce?.delete(name);
-    const isUsedUp = isNew && !definedSettings.has(name) && this.#isUnguarded(backend.node, name);
-    if (isUsedUp && customSettings.onConnectionUsedUp(engine.steadyClock())) this.#logChurn(name);
+    const isFirstDefinition =
+      isNew && !definedSettings.has(name) && this.#isUnguarded(backend.node, name);
+    if (isFirstDefinition && customSettings.onFirstDefinition(engine.steadyClock()))
+      this.#logChurn(name);
     this.#defined.add(name);
     definedSettings.add(name);
     customSettings.defined.add(name);

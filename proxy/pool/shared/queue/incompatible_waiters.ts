@@ -1,10 +1,10 @@
 /**
- * Serves a queue whose first waiter no idle connection suits: lets others pass it, and replaces
- * connections for waiters that cannot expect a suitable one soon.
+ * Serves a queue whose first waiter has no compatible idle connection: lets others overtake it, and
+ * replaces connections for waiters that cannot expect a compatible one soon.
  */
 import { isTooManyConnections } from "../../../server/login_refused.ts";
 import type { Borrower } from "../borrower.ts";
-import { lastSuitableIndex, suits } from "../connections/connection_choice.ts";
+import { canAssign, lastAssignableIndex } from "../connections/connection_choice.ts";
 import type { ConnectionCloser } from "../connections/connection_closer.ts";
 import type { OpenFailures } from "../connections/open_failures.ts";
 import type { PoolConnections } from "../connections/pool_connections.ts";
@@ -12,12 +12,12 @@ import type { PoolGrowth } from "../connections/pool_growth.ts";
 import type { PoolCapacity } from "../pool_capacity.ts";
 import type { PoolCaps, PoolLimits } from "../pool_limits.ts";
 import type { WaitQueue } from "./wait_queue.ts";
-import { OVERTAKERS_MAX, STALLED_MS } from "./waiters.ts";
+import { LONG_WAIT_MS, OVERTAKERS_MAX } from "./waiters.ts";
 
-/** How long others may pass a waiter. This limits the rate of replacements. */
-const PATIENCE_MS = 50;
+/** How long others may overtake a waiter. This limits the rate of replacements. */
+const OVERTAKE_TIMEOUT_MS = 50;
 
-type UnsuitedDeps = {
+type IncompatibleWaitersDeps = {
   readonly queue: Pick<WaitQueue<Borrower>, "leading" | "has">;
   readonly connections: Readonly<PoolConnections>;
   readonly failures: OpenFailures;
@@ -29,16 +29,16 @@ type UnsuitedDeps = {
   limits(): PoolLimits;
   /** May drop idle connections even if it fails. */
   tryGrant(borrower: Borrower, idleIndex: number): boolean;
-  onPatienceEnded(): void;
+  onOvertakeTimeout(): void;
 };
 
-export class UnsuitedWaiters {
-  readonly #deps: UnsuitedDeps;
-  /** The first waiter that idle connections have passed over. */
-  #passed: { readonly borrower: Borrower; readonly until: number } | undefined;
-  #patienceTimer: ReturnType<typeof setTimeout> | undefined;
+export class IncompatibleWaiters {
+  readonly #deps: IncompatibleWaitersDeps;
+  /** The first waiter that others have overtaken. */
+  #overtaken: { readonly borrower: Borrower; readonly until: number } | undefined;
+  #overtakeTimer: ReturnType<typeof setTimeout> | undefined;
 
-  constructor(deps: UnsuitedDeps) {
+  constructor(deps: IncompatibleWaitersDeps) {
     this.#deps = deps;
   }
 
@@ -52,17 +52,17 @@ export class UnsuitedWaiters {
       if (connections.idleCount === 0) return;
       if (!queue.has(borrower)) continue;
       if (this.#deps.tryGrant(borrower, connections.bestIdleIndex(borrower))) continue;
-      if (++unserved <= connections.openingCount) continue;
-      if (failures.isBackingOff) this.#serveWithoutOpening(borrower);
+      if (++unserved <= connections.connectingCount) continue;
+      if (failures.isBackingOff) this.#serveWithoutConnecting(borrower);
       else if (capacity.hasRoom) continue;
-      else if (this.#isPatient(borrower) && (this.#hasLeasedFor(borrower) || mayServeOther()))
+      else if (this.#mayOvertake(borrower) && (this.#hasLeasedFor(borrower) || mayServeOther()))
         continue;
       else if (!this.#tryGrantKept(borrower)) this.#replaceIdle();
     }
   }
 
-  /** The server refuses new connections. On an unfit one, only statements that could tell fail. */
-  #serveWithoutOpening(borrower: Borrower): void {
+  /** The server refuses new connections. On an incompatible one, only statements that could tell fail. */
+  #serveWithoutConnecting(borrower: Borrower): void {
     const { connections, failures, closer } = this.#deps;
     const { refusal } = failures;
     const now = this.#deps.clock();
@@ -75,30 +75,30 @@ export class UnsuitedWaiters {
     if (at < 0 || (isFull && !failures.hasMadeRoom && connections.openCount > 1)) {
       failures.hasMadeRoom = true;
       closer.drop(oldest);
-    } else if (!isFull || now - refusal.since >= STALLED_MS) this.#deps.tryGrant(borrower, at);
+    } else if (!isFull || now - refusal.since >= LONG_WAIT_MS) this.#deps.tryGrant(borrower, at);
   }
 
-  /** Waiters run out of patience one at a time, so that a long queue does not replace all connections. */
-  #isPatient(borrower: Borrower): boolean {
-    const passed = this.#passed;
+  /** Waiters time out one at a time, so that a long queue does not replace all connections. */
+  #mayOvertake(borrower: Borrower): boolean {
+    const overtaken = this.#overtaken;
     const now = this.#deps.clock();
-    if (passed !== undefined && this.#deps.queue.has(passed.borrower))
-      return passed.borrower !== borrower || now < passed.until;
-    this.#passed = { borrower, until: now + PATIENCE_MS };
-    this.#patienceTimer ??= setTimeout(this.#deps.onPatienceEnded, PATIENCE_MS + 1);
-    this.#patienceTimer.refresh();
+    if (overtaken !== undefined && this.#deps.queue.has(overtaken.borrower))
+      return overtaken.borrower !== borrower || now < overtaken.until;
+    this.#overtaken = { borrower, until: now + OVERTAKE_TIMEOUT_MS };
+    this.#overtakeTimer ??= setTimeout(this.#deps.onOvertakeTimeout, OVERTAKE_TIMEOUT_MS + 1);
+    this.#overtakeTimer.refresh();
     return true;
   }
 
   #hasLeasedFor(borrower: Borrower): boolean {
     for (const [server, holder] of this.#deps.connections.holders)
-      if (holder !== undefined && suits(server, borrower, this.#deps.clock())) return true;
+      if (holder !== undefined && canAssign(server, borrower, this.#deps.clock())) return true;
     return false;
   }
 
   /** Also grants a connection that is kept for others. */
   #tryGrantKept(borrower: Borrower): boolean {
-    const at = lastSuitableIndex(this.#deps.connections.idle, borrower, Infinity);
+    const at = lastAssignableIndex(this.#deps.connections.idle, borrower, Infinity);
     return this.#deps.tryGrant(borrower, at);
   }
 
@@ -106,8 +106,8 @@ export class UnsuitedWaiters {
   #replaceIdle(): void {
     const { connections, growth, closer, caps } = this.#deps;
     const [server] = connections.idle;
-    if (server === undefined || connections.openingCount >= this.#deps.limits().size / 4) return;
+    if (server === undefined || connections.connectingCount >= this.#deps.limits().size / 4) return;
     if (connections.openCount > 1 || caps.reachedLimit() !== undefined) closer.drop(server);
-    else if (!connections.isOpening) growth.open(server);
+    else if (!connections.isConnecting) growth.open(server);
   }
 }

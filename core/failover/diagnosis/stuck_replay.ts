@@ -4,7 +4,7 @@ import type { NodeId } from "../../base/state.ts";
 import { formatBytes } from "../promotion/catch_up.ts";
 import type { Advice } from "./diagnosis.ts";
 
-export type ReplayStall = {
+export type StuckReplay = {
   /** Received but not replayed. */
   readonly backlogBytes: bigint;
   /** Of the startup process, if it is visible. */
@@ -13,8 +13,12 @@ export type ReplayStall = {
   readonly isConflict: boolean;
 };
 
-export function stallAdvice(node: NodeId, stall: ReplayStall, mayBePromoted: boolean): Advice {
-  const { backlogBytes, waitEvent, isConflict } = stall;
+export function stuckReplayAdvice(
+  node: NodeId,
+  stuck: StuckReplay,
+  mayBePromoted: boolean,
+): Advice {
+  const { backlogBytes, waitEvent, isConflict } = stuck;
   const message = `WAL replay is stuck on node ${node}, with ${formatBytes(backlogBytes)} to replay`;
   // A failover ends the conflict by itself, and max_standby_streaming_delay usually does.
   if (isConflict)
