@@ -7,9 +7,8 @@ import { escapeLogField } from "./log_escape.ts";
 /** Plain text, or an escape with its width, which is negative for left alignment. */
 type Part = string | { readonly letter: string; readonly width: number };
 
-/** Parsed formats. There are only a few while the server runs. */
-const parsed = new Map<string, readonly Part[]>();
-const PARSED_MAX = 16;
+/** The format changes only on a reload. */
+let parsed: { readonly format: string; readonly parts: readonly Part[] } | undefined;
 
 /** The value of `%c`, as in PostgreSQL: the start time of the session and a number, in hexadecimal. */
 export const sessionId = (startedAt: number, number: number): string =>
@@ -58,12 +57,8 @@ const sessionField = (name: string | undefined): string =>
   name === undefined ? "[No Connection]" : name || "[unknown]";
 
 function partsOf(format: string): readonly Part[] {
-  const cached = parsed.get(format);
-  if (cached !== undefined) return cached;
-  const parts = parsePrefix(format);
-  if (parsed.size >= PARSED_MAX) parsed.clear();
-  parsed.set(format, parts);
-  return parts;
+  if (parsed?.format !== format) parsed = { format, parts: parsePrefix(format) };
+  return parsed.parts;
 }
 
 const WIDTH_MAX = 1000;

@@ -23,6 +23,7 @@ import type { Backend } from "../server/backend.ts";
 import { queryRows } from "../server/backend_query.ts";
 import { BackendTlsFailed } from "../server/backend_tls.ts";
 import { openAs, type ProbeDeps, reasonOf } from "../server/connection.ts";
+import { GenerationalCache } from "../util/generational_cache.ts";
 import { applyRoleSearchPath } from "./search_path.ts";
 
 /** A user's password as stored on the server. */
@@ -264,7 +265,9 @@ export class ResultCache<Result> {
   readonly #clock: Clock;
   readonly #lifetimeMs: () => number;
   /** By user, then by query. */
-  readonly #users = new Map<string, Map<string, { result: Result; expiresAt: number }>>();
+  readonly #users = new GenerationalCache<Map<string, { result: Result; expiresAt: number }>>({
+    countMax: CACHE_SIZE_MAX,
+  });
   /** Incremented on invalidation, since a lookup in flight may have read the old value. */
   #generation = 0;
 
@@ -286,7 +289,6 @@ export class ResultCache<Result> {
     const { result, isCacheable } = await lookup();
     const lifetimeMs = this.#lifetimeMs();
     if (lifetimeMs === 0 || !isCacheable || generation !== this.#generation) return result;
-    if (this.#users.size >= CACHE_SIZE_MAX) this.#users.clear();
     const results = this.#users.get(user) ?? new Map();
     this.#users.set(user, results.set(key, { result, expiresAt: now + lifetimeMs }));
     return result;

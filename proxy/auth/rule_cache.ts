@@ -6,6 +6,7 @@ import type { HbaRule } from "../../core/auth/hba.ts";
 import type { HbaRules } from "../../core/auth/hba_index.ts";
 import { type HbaClient, type LocalInterface, matchHba } from "../../core/auth/hba_match.ts";
 import type { Conn } from "../transport/conn.ts";
+import { GenerationalCache } from "../util/generational_cache.ts";
 
 /** A reload creates a new object, which invalidates the cache. */
 type RuleDeps = {
@@ -28,7 +29,8 @@ export function hbaClientOf(
   return { peer: from, tls: tls !== undefined, user, database, physicalReplication, interfaces };
 }
 
-const ruleCache = new WeakMap<RuleDeps, Map<string, HbaRule | undefined>>();
+/** Null stands for no rule. */
+const ruleCache = new WeakMap<RuleDeps, GenerationalCache<HbaRule | null>>();
 const CACHE_SIZE_MAX = 1000;
 
 /** Undefined if no rule matches or matching needs a lookup. */
@@ -37,17 +39,16 @@ export function cachedRule(deps: RuleDeps, client: HbaClient): HbaRule | undefin
   if (hba === undefined || hba === "broken") return undefined;
   let rules = ruleCache.get(deps);
   if (rules === undefined) {
-    rules = new Map();
+    rules = new GenerationalCache({ countMax: CACHE_SIZE_MAX });
     ruleCache.set(deps, rules);
   }
   const { peer, tls, user, database, physicalReplication } = client;
   const from = peer.kind === "unix" ? "" : peer.address;
   const key = `${from}\0${tls}\0${physicalReplication}\0${user}\0${database}`;
   const cached = rules.get(key);
-  if (cached !== undefined || rules.has(key)) return cached;
+  if (cached !== undefined) return cached ?? undefined;
   const { done, value } = matchHba(hba, client).next();
   const rule = done === true && value.kind === "rule" ? value.rule : undefined;
-  if (rules.size >= CACHE_SIZE_MAX) rules.clear();
-  rules.set(key, rule);
+  rules.set(key, rule ?? null);
   return rule;
 }

@@ -6,6 +6,7 @@ import { formatIp, parseIp } from "../../core/auth/ip.ts";
 import { AuthenticationFailed } from "../../core/base/errors.ts";
 import type { Clock } from "../../core/base/ports.ts";
 import type { Conn } from "../transport/conn.ts";
+import { GenerationalCache } from "../util/generational_cache.ts";
 import { type ProbeTarget, TrustProbe, type WithConnection } from "./trust_probe.ts";
 
 /** How long a refusal, or any result without a fingerprint, remains valid. */
@@ -28,7 +29,7 @@ type Entry = {
 
 export class ServerTrust {
   readonly #clock: Clock;
-  readonly #entries = new Map<string, Entry>();
+  readonly #entries = new GenerationalCache<Entry>({ countMax: CACHE_SIZE_MAX });
 
   /** `clock` must be monotonic. */
   constructor(clock: Clock) {
@@ -48,7 +49,6 @@ export class ServerTrust {
         return await this.#decide(key, cached, request);
       if (fingerprint && (await this.#decide(key, cached, request)) === undefined) return undefined;
     }
-    if (this.#entries.size >= CACHE_SIZE_MAX) this.clear();
     const entry = { probe: new TrustProbe(target), fingerprint, createdAt: this.#clock() };
     this.#entries.set(key, entry);
     return await this.#decide(key, entry, request);

@@ -50,6 +50,7 @@ import type { StartupPacket } from "../../core/wire/frame.ts";
 import { encodeFrontend } from "../../core/wire/frontend.ts";
 import type { Channel } from "../transport/channel.ts";
 import type { Conn, ServerTls } from "../transport/conn.ts";
+import { GenerationalCache } from "../util/generational_cache.ts";
 import type { AuthQueryResult, ServerPasswords } from "./auth_query.ts";
 import { configuredSecret, forcedSecret, hasForcedLogin } from "./forced_user.ts";
 import { authenticateByRule, type LoginChecks } from "./rule.ts";
@@ -179,8 +180,7 @@ async function negotiateTls(channel: Channel, tls: ServerTls | undefined): Promi
 type StartupMessage = Extract<StartupPacket, { kind: "StartupMessage" }>;
 
 /** Caches parsed packets, since an application sends the same one on every connection. */
-const recentRequests = new Map<string, ClientStartup>();
-const RECENT_REQUESTS_MAX = 256;
+const recentRequests = new GenerationalCache<ClientStartup>({ countMax: 256 });
 
 const keyOf = ({ buffer, byteOffset, length }: Uint8Array): string =>
   Buffer.from(buffer, byteOffset, length).toString("latin1");
@@ -190,7 +190,6 @@ function requestOf(packet: StartupMessage): ClientStartup {
   const cached = recentRequests.get(cacheKey);
   if (cached !== undefined) return cached;
   const request = parseStartup(packet);
-  if (recentRequests.size >= RECENT_REQUESTS_MAX) recentRequests.clear();
   recentRequests.set(cacheKey, request);
   return request;
 }

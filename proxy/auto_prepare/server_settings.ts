@@ -59,7 +59,7 @@ const NEVER = Number.NEGATIVE_INFINITY;
 /** One per pool. */
 export class ServerSettings {
   /** By the key of the client's settings, which override those of the server. */
-  readonly #byConnection = new WeakMap<StatementCache, Map<string, Observation>>();
+  readonly #byConnection = new WeakMap<StatementCache, GenerationalCache<Observation>>();
   /** By node and that key. Also the best guess for a new connection. */
   readonly #latest = new GenerationalCache<SharedObservation>({ countMax: KEYS_MAX });
 
@@ -87,9 +87,10 @@ export class ServerSettings {
     const latest = this.#latest.get(`${node} ${key}`);
     const expected = (own ?? latest)?.fingerprint ?? fallback;
     const observe = (fingerprint: Fingerprint) => {
-      const observations = this.#byConnection.get(cache) ?? new Map<string, Observation>();
-      if (observations.size >= KEYS_MAX) observations.clear();
-      this.#byConnection.set(cache, observations.set(key, { fingerprint, checkedAt: now }));
+      const observations =
+        this.#byConnection.get(cache) ?? new GenerationalCache({ countMax: KEYS_MAX });
+      observations.set(key, { fingerprint, checkedAt: now });
+      this.#byConnection.set(cache, observations);
       this.record(node, settings, fingerprint, now);
     };
     return {

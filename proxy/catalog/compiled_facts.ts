@@ -1,6 +1,7 @@
 /** Decides from `CompiledDependencies` whether a server process may have outdated or foreign types. */
 import type { StatementAnalysis } from "../../core/sql/analysis/analyze.ts";
 import { CodeTokens } from "../../core/sql/syntax/code_tokens.ts";
+import { GenerationalCache } from "../util/generational_cache.ts";
 import { effectsOfChanges } from "./code_effects.ts";
 import type {
   Candidate,
@@ -109,7 +110,7 @@ const KEYS_MAX = 10_000;
 /** The variables whose types depend on the search_path of a function's first call. */
 export class AmbiguousTypes {
   readonly #names: readonly AmbiguousName[];
-  readonly #keys = new Map<string, string>();
+  readonly #keys = new GenerationalCache<string>({ countMax: KEYS_MAX });
   readonly #callersIn = derived(({ graph }) => {
     const oids = new Set(this.#names.flatMap(({ users }) => users.flatMap(({ oids }) => oids)));
     return effectsOfChanges(
@@ -145,7 +146,6 @@ export class AmbiguousTypes {
       key = this.#names
         .map(({ structures }) => structures.get(schemas.find((each) => structures.has(each)) ?? ""))
         .join();
-      if (this.#keys.size >= KEYS_MAX) this.#keys.clear();
       this.#keys.set(searchPath, key);
     }
     return key;

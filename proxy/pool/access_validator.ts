@@ -13,6 +13,7 @@ import { EQUALS } from "../catalog/lookups/catalog_sql.ts";
 import type { MigrationMonitor } from "../catalog/migration_monitor.ts";
 import type { Backend, BackendAuthMethod } from "../server/backend.ts";
 import { type QueryRunner, queryRow } from "../server/backend_query.ts";
+import { GenerationalCache } from "../util/generational_cache.ts";
 import { checkMigrations } from "./migration_check.ts";
 
 /** The result of the last checks for a user and a database. */
@@ -93,7 +94,7 @@ export class AccessValidator {
   readonly #clock: Clock;
   readonly #migrationsOf: ((database: string) => MigrationMonitor) | undefined;
   /** By user and database. */
-  readonly #checks = new Map<string, CheckResult>();
+  readonly #checks = new GenerationalCache<CheckResult>({ countMax: CACHE_SIZE_MAX });
   #bypassUntil = Number.NEGATIVE_INFINITY;
 
   /** `clock` must be monotonic. */
@@ -179,7 +180,6 @@ export class AccessValidator {
       (hasSamePassword === undefined || (await hasSamePassword())) &&
       (await queryFingerprint(backend, query, runQuery)) === loginInfo.fingerprint &&
       (await checkMigrations(loginInfo.migrations, backends, loginInfo.node));
-    if (this.#checks.size >= CACHE_SIZE_MAX) this.#checks.clear();
     if (isSame) this.#checks.set(name, mergeIntervals(this.#checks.get(name), since, now));
     else this.#checks.delete(name);
     return isSame;

@@ -1,6 +1,7 @@
 /** The parameters that a server reports by ParameterStatus messages. */
 import { settingName } from "../../core/sql/analysis/tree_scan.ts";
 import { areEqual, hasAt } from "../../core/wire/compare.ts";
+import { GenerationalCache } from "../util/generational_cache.ts";
 import { hasStandardStrings } from "./backend.ts";
 
 /** The last ParameterStatus values of the server. */
@@ -14,7 +15,7 @@ export type ReportedParameters = {
 
 const CACHE_SIZE_MAX = 1000;
 /** Interned, since most connections report the same parameters. */
-const cache = new Map<string, ReportedParameters>();
+const cache = new GenerationalCache<ReportedParameters>({ countMax: CACHE_SIZE_MAX });
 
 export function internParameters(parameters: ReadonlyMap<string, Uint8Array>): ReportedParameters {
   const bytes = Buffer.concat([...parameters.values()]);
@@ -27,7 +28,6 @@ export function internParameters(parameters: ReadonlyMap<string, Uint8Array>): R
       bytes,
       standardStrings: hasStandardStrings(parameters),
     };
-    if (cache.size >= CACHE_SIZE_MAX) cache.clear();
     cache.set(text, reported);
   }
   return reported;

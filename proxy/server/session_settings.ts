@@ -1,5 +1,6 @@
 /** The settings of a server session, as an immutable value. */
 import { isParseNeutral } from "../../core/sql/analysis/set_values.ts";
+import { GenerationalCache } from "../util/generational_cache.ts";
 
 /** Non-default values by lowercase name. */
 export type SessionSettings = {
@@ -14,7 +15,7 @@ export const noSettings: SessionSettings = { key: "", values: new Map() };
 
 /** Settings are interned, so equal ones share an object. */
 const CACHE_SIZE_MAX = 10_000;
-const cache = new Map<string, SessionSettings>();
+const cache = new GenerationalCache<SessionSettings>({ countMax: CACHE_SIZE_MAX });
 
 export function settingsOf(values: ReadonlyMap<string, string>): SessionSettings {
   if (values.size === 0) return noSettings;
@@ -23,7 +24,6 @@ export function settingsOf(values: ReadonlyMap<string, string>): SessionSettings
   let settings = cache.get(key);
   if (settings === undefined) {
     settings = { key, values: new Map(sorted) };
-    if (cache.size >= CACHE_SIZE_MAX) cache.clear();
     cache.set(key, settings);
   }
   return settings;

@@ -12,6 +12,7 @@ import type { IsolationCause, IsolationWork } from "../../core/reports/isolation
 import type { PoolId } from "../../core/reports/view/view.ts";
 import { fingerprintOf } from "../../core/sql/syntax/fingerprint.ts";
 import { forDisplay } from "../../core/wire/encodings.ts";
+import { GenerationalCache } from "../util/generational_cache.ts";
 
 export interface IsolationStats {
   record(work: IsolationWork, cause: IsolationCause | undefined): void;
@@ -28,7 +29,7 @@ const CACHED_SQL_LENGTH_MAX = 8192;
 
 /** Removes the constants from SQL. */
 export class MaskedQueries {
-  readonly #cache = new Map<string, string>();
+  readonly #cache = new GenerationalCache<string>({ countMax: CACHED_QUERIES_MAX });
 
   of(sql: string): string {
     let query = this.#cache.get(sql);
@@ -36,7 +37,6 @@ export class MaskedQueries {
     // The quoting is unverified here, so the text ends at the first string.
     const masked = fingerprintOf(sql.slice(0, SQL_PREFIX_LENGTH), false);
     query = printableLine(masked.query, TEXT_LENGTH_MAX).toWellFormed();
-    if (this.#cache.size >= CACHED_QUERIES_MAX) this.#cache.clear();
     if (sql.length <= CACHED_SQL_LENGTH_MAX) this.#cache.set(sql, query);
     return query;
   }

@@ -11,6 +11,7 @@ import { queryPrepared, queryRows } from "../../server/backend_query.ts";
 import { QUERY_TIMEOUT_MS, rowUnlessRefused } from "../../server/internal_query.ts";
 import { fromHex, SET_READ_COMMITTED } from "../../server/internal_sql.ts";
 import { AUTHORIZATION, ROLE, type SessionSettings } from "../../server/session_settings.ts";
+import { GenerationalCache } from "../../util/generational_cache.ts";
 import { type SessionObjects, sessionObjectFields } from "./session_objects.ts";
 
 const PROBE_STATEMENT = "pgpool_probe";
@@ -55,7 +56,7 @@ type ProbedConnection = {
 export class Probe {
   #settable: { readonly names: readonly string[]; readonly isDeferrable: boolean } | undefined;
   /** The values of settings that no client has changed. */
-  readonly #defaults = new Map<string, string>();
+  readonly #defaults = new GenerationalCache<string>({ countMax: DEFAULTS_MAX });
 
   /** Undefined if a full inspection is needed, as after an error. */
   async run(
@@ -101,7 +102,6 @@ export class Probe {
 
   /** Records the defaults, given the `settings` that a full inspection found right after the probe. */
   learn({ names, values }: ProbeResult, settings: SessionSettings): void {
-    if (this.#defaults.size > DEFAULTS_MAX) this.#defaults.clear();
     for (const [at, name] of names.entries()) {
       const value = values[at] ?? null;
       if (value === null || settings.values.has(name)) continue;

@@ -3,6 +3,8 @@
  * as PDO's lastInsertId() does. This is per pool because PHP clients often live for one request.
  */
 
+import { GenerationalCache } from "../../util/generational_cache.ts";
+
 /** A single manual call must not slow the pool permanently. */
 const ACTIVE_MS = 600_000;
 const TABLES_MAX = 10_000;
@@ -15,7 +17,7 @@ export class CurrvalUsage {
   #calledAt = 0;
   #trials = TRIAL_COUNT;
   /** By table: whether a call has ever followed an INSERT. */
-  readonly #isFollowed = new Map<string, boolean>();
+  readonly #isFollowed = new GenerationalCache<boolean>({ countMax: TABLES_MAX });
 
   /** Whether a transaction that could do without DISCARD SEQUENCES gets one. Each use counts as a trial. */
   takeTrial(): boolean {
@@ -35,16 +37,11 @@ export class CurrvalUsage {
   onCall(table: string | undefined, now: number): void {
     this.isActive = true;
     this.#calledAt = now;
-    if (table !== undefined) this.#record(table, true);
+    if (table !== undefined) this.#isFollowed.set(table, true);
   }
 
   onReservationExpired(table: string): void {
-    if (!this.#isFollowed.has(table)) this.#record(table, false);
-  }
-
-  #record(table: string, isFollowed: boolean): void {
-    if (this.#isFollowed.size >= TABLES_MAX) this.#isFollowed.clear();
-    this.#isFollowed.set(table, isFollowed);
+    if (this.#isFollowed.get(table) === undefined) this.#isFollowed.set(table, false);
   }
 
   tick(now: number): void {

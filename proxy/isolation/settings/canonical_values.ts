@@ -1,7 +1,8 @@
 /** Caches how a server shows the argument of a SET, such as `64MB` for `65536`. */
 import type { SettingChange } from "../../../core/sql/analysis/tree_scan.ts";
+import { GenerationalCache } from "../../util/generational_cache.ts";
 
-const ENTRIES_MAX = 1000;
+const ENTRIES_MAX = 2000;
 const ARGUMENT_LENGTH_MAX = 200;
 
 /** Custom settings are excluded, since a library that is loaded later may define them. */
@@ -11,7 +12,7 @@ function keyOf({ name, argument }: SettingChange): string | undefined {
 }
 
 export class CanonicalValues {
-  readonly #values = new Map<string, string>();
+  readonly #values = new GenerationalCache<string>({ countMax: ENTRIES_MAX });
 
   get(change: SettingChange): string | undefined {
     const key = keyOf(change);
@@ -21,7 +22,6 @@ export class CanonicalValues {
   set(change: SettingChange, value: string | undefined): void {
     const key = keyOf(change);
     if (key === undefined || value === undefined) return;
-    if (this.#values.size >= ENTRIES_MAX) this.#values.clear();
     this.#values.set(key, value);
   }
 }

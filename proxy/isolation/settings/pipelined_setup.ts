@@ -18,6 +18,7 @@ import {
 import { concatenated } from "../../session/protocol/partial_frame.ts";
 import { type ByteSink, IDLE } from "../../session/protocol/pending_response.ts";
 import { fieldOf, int32 } from "../../session/protocol/server_frames.ts";
+import { GenerationalCache } from "../../util/generational_cache.ts";
 import type { DeferredReports } from "./deferred_reports.ts";
 
 /** Client data is buffered until the setup succeeds. Backpressure applies beyond this size. */
@@ -35,13 +36,12 @@ const noBytes = new Uint8Array();
 const CACHE_SIZE_MAX = 2000;
 const CACHED_SQL_LENGTH_MAX = 500;
 /** The same statements precede nearly every transaction when tenants share a pool. */
-const messagesBySql = new Map<string, Uint8Array>();
+const messagesBySql = new GenerationalCache<Uint8Array>({ countMax: CACHE_SIZE_MAX });
 
 function messagesOf(sql: string): Uint8Array {
   let messages = messagesBySql.get(sql);
   if (messages === undefined) {
     messages = concatenated([parseOf("", sql), run]);
-    if (messagesBySql.size >= CACHE_SIZE_MAX) messagesBySql.clear();
     if (sql.length <= CACHED_SQL_LENGTH_MAX) messagesBySql.set(sql, messages);
   }
   return messages;

@@ -6,6 +6,7 @@ import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import { isAscii } from "../../../core/wire/encodings.ts";
 import { type ReportedParameters, reportedValue } from "../../server/reported_parameters.ts";
 import type { SessionSettings } from "../../server/session_settings.ts";
+import { GenerationalCache } from "../../util/generational_cache.ts";
 
 export type SettingsState = {
   readonly settings: SessionSettings;
@@ -34,7 +35,7 @@ const cacheableNames: ReadonlySet<string> = new Set([
   "work_mem",
 ]);
 
-const ENTRIES_MAX = 1000;
+const ENTRIES_MAX = 2000;
 const KEY_LENGTH_MAX = 2000;
 
 /** A partial DateStyle is merged with the server's default, which a reload can change. */
@@ -65,7 +66,9 @@ export function isCacheableSet(
 const keyOf = (sql: string, { settings }: SettingsState): string => `${settings.key}\0${sql}`;
 
 export class SetCache {
-  readonly #entries = new Map<string, { before: ReportedParameters; after: SettingsState }>();
+  readonly #entries = new GenerationalCache<{ before: ReportedParameters; after: SettingsState }>({
+    countMax: ENTRIES_MAX,
+  });
 
   /** The state that `sql` produced when a server last ran it in the state `before`. */
   get(sql: string, before: SettingsState): SettingsState | undefined {
@@ -76,7 +79,6 @@ export class SetCache {
   add(sql: string, before: SettingsState, { settings, reported }: SettingsState): void {
     const key = keyOf(sql, before);
     if (key.length > KEY_LENGTH_MAX) return;
-    if (this.#entries.size >= ENTRIES_MAX) this.#entries.clear();
     this.#entries.set(key, { before: before.reported, after: { settings, reported } });
   }
 }

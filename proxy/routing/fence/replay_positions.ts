@@ -6,6 +6,7 @@ import {
   type ReplayPosition,
 } from "../../../core/failover/servers/fence_positions.ts";
 import { TimelineCheck } from "../../../core/failover/servers/timeline.ts";
+import { GenerationalCache } from "../../util/generational_cache.ts";
 
 /** The subset of `Backend` that identifies a running server. */
 export type ServerConnection = { readonly serverId: string | undefined; readonly openedAt: number };
@@ -16,14 +17,13 @@ type Server = { readonly timeline: TimelineCheck; position: ReplayPosition; quer
 const SERVERS_MAX = 1024;
 
 export class ReplayPositions {
-  readonly #servers = new Map<string | undefined, Server>();
+  readonly #servers = new GenerationalCache<Server, string | undefined>({ countMax: SERVERS_MAX });
 
   /** `queriedAt` is when the query was sent. */
   record(serverId: string | undefined, position: ReplayPosition | undefined, queriedAt: number) {
     const known = this.#servers.get(serverId);
     if (position === undefined || serverId === undefined) this.#servers.delete(serverId);
     else if (known === undefined) {
-      if (this.#servers.size >= SERVERS_MAX) this.#servers.clear();
       this.#servers.set(serverId, { timeline: new TimelineCheck(), position, queriedAt });
     } else if (queriedAt >= known.queriedAt) {
       known.position = position;

@@ -2,6 +2,7 @@
 import type { PgpassLogin } from "../../../core/auth/pgpass.ts";
 import type { Log } from "../../../core/base/ports.ts";
 import type { Config } from "../../../core/config/schema.ts";
+import { GenerationalCache } from "../../util/generational_cache.ts";
 import { PasswordCommand } from "./command.ts";
 import { BackendPasswordFile } from "./file.ts";
 
@@ -13,10 +14,10 @@ export class PasswordSource {
   readonly #config: () => Config;
   readonly #pathOf: (name: string) => string;
   readonly #log: Log;
-  readonly #commands = new Map<string, PasswordCommand>();
+  readonly #commands = new GenerationalCache<PasswordCommand>({ countMax: CACHE_SIZE_MAX });
   /** The last password that each server accepted, in case the source turns wrong. */
-  readonly #accepted = new Map<string, string>();
-  readonly #warnedVersions = new Map<string, string>();
+  readonly #accepted = new GenerationalCache<string>({ countMax: CACHE_SIZE_MAX });
+  readonly #warnedVersions = new GenerationalCache<string>({ countMax: CACHE_SIZE_MAX });
   #file: BackendPasswordFile | undefined;
 
   constructor(config: () => Config, pathOf: (name: string) => string, log: Log) {
@@ -62,14 +63,12 @@ export class PasswordSource {
   }
 
   recordAccepted(login: PgpassLogin, password: string): void {
-    if (this.#accepted.size >= CACHE_SIZE_MAX) this.#accepted.clear();
     this.#accepted.set(keyOf(login), password);
   }
 
   /** The server's error does not name the source. Warns once until `version` changes. */
   #warnOfRejection(source: string, login: PgpassLogin, version: string): void {
     if (this.#warnedVersions.get(keyOf(login)) === version) return;
-    if (this.#warnedVersions.size >= CACHE_SIZE_MAX) this.#warnedVersions.clear();
     this.#warnedVersions.set(keyOf(login), version);
     const { host, port, user } = login;
     this.#log.write(
@@ -89,7 +88,6 @@ export class PasswordSource {
   #commandFor(login: PgpassLogin): PasswordCommand {
     const key = [this.#config().backend_password_command, keyOf(login)].join("\0");
     const command = this.#commands.get(key) ?? new PasswordCommand(this.#config, login, this.#log);
-    if (this.#commands.size >= CACHE_SIZE_MAX) this.#commands.clear();
     this.#commands.set(key, command);
     return command;
   }

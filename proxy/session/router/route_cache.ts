@@ -6,13 +6,14 @@ import type { ClusterState, NodeId } from "../../../core/base/state.ts";
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import type { NodesRoute } from "../../routing/routes.ts";
 import type { RoutingRules } from "../../routing/rules.ts";
+import { GenerationalCache } from "../../util/generational_cache.ts";
 
 /** The cache is cleared after this time to make room for other statements. */
 export const ROUTE_TTL_MS = 10_000;
 /** Capacity of a session's private cache, and of the one shared by a database's new sessions. */
 const PRIVATE_COUNT_MAX = 256;
 const SHARED_COUNT_MAX = 1000;
-const DATABASES_MAX = 1000;
+const DATABASES_MAX = 2000;
 
 /** Routing inputs that all sessions share. */
 export type RoutingInputs = {
@@ -129,12 +130,11 @@ export class RouteCache {
  */
 export class SharedRouteCaches {
   /** By database and load-balance node. */
-  readonly #routes = new Map<string, RouteCache[]>();
+  readonly #routes = new GenerationalCache<RouteCache[]>({ countMax: DATABASES_MAX });
 
   of(database: string, node: NodeId): RouteCache {
     let byNode = this.#routes.get(database);
     if (byNode === undefined) {
-      if (this.#routes.size >= DATABASES_MAX) this.#routes.clear();
       byNode = [];
       this.#routes.set(database, byNode);
     }
