@@ -1,5 +1,6 @@
 /** `pgpool pcp status` shows nodes, sessions, pool and last events of a running server on one screen. */
 
+import { setTimeout as delay } from "node:timers/promises";
 import { formatTime } from "../../core/base/time.ts";
 import { clampDelay } from "../../core/base/timer.ts";
 import { snakeCased } from "../../core/pcp/json.ts";
@@ -57,7 +58,7 @@ const defaultScreen: Screen = {
   terminal: process.stdout.isTTY === true,
   colors: process.stdout.isTTY === true && !NO_COLOR,
   now: Date.now,
-  pause: (ms) => new Promise((done) => setTimeout(() => done(true), clampDelay(ms))),
+  pause: (ms) => delay(clampDelay(ms), true),
 };
 
 export function createStatusCommand(screen: Screen): Command<typeof statusFlags> {

@@ -3,6 +3,7 @@
 import { randomBytes } from "node:crypto";
 import { readFileSync } from "node:fs";
 import { isIP } from "node:net";
+import { setTimeout as delay } from "node:timers/promises";
 import { ConfigError } from "../../core/base/errors.ts";
 import type { Log, ProcessControl } from "../../core/base/ports.ts";
 import type { ClusterState, NodeId } from "../../core/base/state.ts";
@@ -124,8 +125,7 @@ export function createPcpServer(
 }
 
 const AUTH_FAILURE_DELAY_MS = 1000;
-export const authFailureDelay = (): Promise<void> =>
-  new Promise((resolve) => setTimeout(resolve, AUTH_FAILURE_DELAY_MS));
+export const authFailureDelay = (): Promise<void> => delay(AUTH_FAILURE_DELAY_MS);
 
 /**
  * Reads pcp.conf at each login, so that edits apply at once. Synchronous, because DNS lookups

@@ -19,16 +19,6 @@ export function latin1(bytes: Uint8Array): string {
 export const fromLatin1 = (text: string): Uint8Array =>
   Uint8Array.from(text, (character) => character.charCodeAt(0));
 
-export function concatBytes(...parts: readonly Uint8Array[]): Uint8Array {
-  const result = new Uint8Array(parts.reduce((size, part) => size + part.length, 0));
-  let at = 0;
-  for (const part of parts) {
-    result.set(part, at);
-    at += part.length;
-  }
-  return result;
-}
-
 /** The inputs must have equal length. */
 export const xorBytes = (left: Uint8Array, right: Uint8Array): Uint8Array =>
   left.map((byte, at) => byte ^ (right[at] ?? 0));

@@ -7,7 +7,7 @@
  * listed or printed.
  */
 import { encodeText } from "../wire/text.ts";
-import { concatBytes, hmacSha256, latin1, sha256 } from "./bytes.ts";
+import { hmacSha256, latin1, sha256 } from "./bytes.ts";
 import { type Derivation, deriveScramKeysAsync, type ScramKeys } from "./scram_keys.ts";
 
 /**
@@ -70,11 +70,11 @@ export class ScramKeyCache {
 
   /** Hashing gives the parts a fixed length, so the concatenation is unambiguous. */
   #cacheKey(work: Derivation): string {
-    const parts = concatBytes(
+    const parts = Buffer.concat([
       sha256(work.password),
       sha256(work.salt),
       encodeText(String(work.iterations)),
-    );
+    ]);
     return latin1(hmacSha256(this.#blindingKey, parts));
   }
 }

@@ -4,7 +4,7 @@
  */
 import { createHash } from "node:crypto";
 import { encodeText } from "../wire/text.ts";
-import { concatBytes, equalSecrets, fromLatin1, latin1 } from "./bytes.ts";
+import { equalSecrets, fromLatin1, latin1 } from "./bytes.ts";
 import { decryptPassword, type PoolKey } from "./pool_key.ts";
 import { parseVerifier, type ScramVerifier } from "./scram_keys.ts";
 
@@ -33,11 +33,11 @@ export const pcpMd5 = (password: Uint8Array): string => md5Hex(password);
 
 /** What PostgreSQL and pool_passwd store, without the leading `md5`. */
 export const md5Hash = (password: Uint8Array, user: string): string =>
-  md5Hex(concatBytes(password, encodeText(user)));
+  md5Hex(Buffer.concat([password, encodeText(user)]));
 
 /** The response to AuthenticationMD5Password for a 4-byte salt: `md5` and 32 hex digits. */
 export const md5Response = (hash: string, salt: Uint8Array): string =>
-  `md5${md5Hex(concatBytes(fromLatin1(hash), salt))}`;
+  `md5${md5Hex(Buffer.concat([fromLatin1(hash), salt]))}`;
 
 /**
  * Detects the format by prefix, in Pgpool-II's order. The input has one character per byte

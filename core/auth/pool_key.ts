@@ -4,7 +4,7 @@
  * produce equal ciphertexts.
  */
 import { createCipheriv, createDecipheriv, createHash } from "node:crypto";
-import { concatBytes, decodeBase64, encodeBase64 } from "./bytes.ts";
+import { decodeBase64, encodeBase64 } from "./bytes.ts";
 
 export type PoolKey = { readonly key: Uint8Array; readonly iv: Uint8Array };
 
@@ -17,10 +17,10 @@ export const keyArgumentSizeMax = 256;
 export function derivePoolKey(keyText: Uint8Array): PoolKey {
   const sha1 = (data: Uint8Array) => new Uint8Array(createHash("sha1").update(data).digest());
   const first = sha1(keyText);
-  const second = sha1(concatBytes(first, keyText));
-  const third = sha1(concatBytes(second, keyText));
-  const stretched = concatBytes(first, second, third);
-  return { key: stretched.slice(0, 32), iv: stretched.slice(32, 48) };
+  const second = sha1(Buffer.concat([first, keyText]));
+  const third = sha1(Buffer.concat([second, keyText]));
+  const stretched = Buffer.concat([first, second, third]);
+  return { key: stretched.subarray(0, 32), iv: stretched.subarray(32, 48) };
 }
 
 /**
@@ -70,7 +70,7 @@ export function keyFileWarning(
 /** The base64 text that follows `AES` in pool_passwd. */
 export function encryptPassword(password: Uint8Array, pool: PoolKey): string {
   const cipher = createCipheriv("aes-256-cbc", pool.key, pool.iv);
-  return encodeBase64(concatBytes(cipher.update(password), cipher.final()));
+  return encodeBase64(Buffer.concat([cipher.update(password), cipher.final()]));
 }
 
 /** Undefined if the input is not Base64 or decryption fails. */
@@ -81,7 +81,7 @@ export function decryptPassword(base64: string, pool: PoolKey): Uint8Array | und
   }
   try {
     const decipher = createDecipheriv("aes-256-cbc", pool.key, pool.iv);
-    return concatBytes(decipher.update(encrypted), decipher.final());
+    return Buffer.concat([decipher.update(encrypted), decipher.final()]);
   } catch {
     return undefined; // bad padding: wrong key or corrupt entry
   }

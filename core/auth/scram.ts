@@ -7,15 +7,7 @@
  */
 import { AuthenticationFailed, ProtocolViolation } from "../base/errors.ts";
 import { encodeText } from "../wire/text.ts";
-import {
-  concatBytes,
-  decodeBase64,
-  encodeBase64,
-  equalSecrets,
-  hmacSha256,
-  sha256,
-  xorBytes,
-} from "./bytes.ts";
+import { decodeBase64, encodeBase64, equalSecrets, hmacSha256, sha256, xorBytes } from "./bytes.ts";
 import { saslprep } from "./saslprep.ts";
 import {
   type Derivation,
@@ -114,7 +106,7 @@ type ClientFirst = { readonly gs2Header: string; readonly bare: string; readonly
 
 /** The value of the attribute `c` in the client's last message. */
 const bindingOf = (gs2Header: string, endPoint: Uint8Array | undefined): string =>
-  encodeBase64(concatBytes(encodeText(gs2Header), endPoint ?? new Uint8Array(0)));
+  encodeBase64(Buffer.concat([encodeText(gs2Header), endPoint ?? new Uint8Array(0)]));
 
 /** `n,,n=user,r=nonce`. The user name is ignored in favor of the startup packet's. */
 function readClientFirst(

@@ -1,7 +1,7 @@
 /** PCP authentication: pcp.conf, the client's password file and the MD5 challenge response. */
 
 import { createHash } from "node:crypto";
-import { concatBytes, equalSecrets, fromLatin1, latin1 } from "../auth/bytes.ts";
+import { equalSecrets, fromLatin1, latin1 } from "../auth/bytes.ts";
 import { clearPasswordWarning, linesOf, splitFields } from "../auth/pool_passwd.ts";
 import { encodeText } from "../wire/text.ts";
 
@@ -10,9 +10,7 @@ export const SALT_SIZE = 4;
 export const PCP_NAME_SIZE_MAX = 128;
 
 const md5Hex = (...parts: readonly Uint8Array[]): string =>
-  createHash("md5")
-    .update(concatBytes(...parts))
-    .digest("hex");
+  createHash("md5").update(Buffer.concat(parts)).digest("hex");
 
 /**
  * The client's response to a salt. `hash` is the MD5 hash of the password in hexadecimal, as in pcp.conf.

@@ -1,5 +1,6 @@
 /** Executes an admin command on one database or all. */
 
+import { setTimeout as delay } from "node:timers/promises";
 import { printableLine } from "../../core/base/printable.ts";
 import { ConsoleError, type DatabaseAction } from "../../core/reports/console/command.ts";
 import { adminShutdown, type Client } from "../client/connection/client.ts";
@@ -47,7 +48,7 @@ export async function executeDatabaseAction(
   const waitUntil = async (condition: () => boolean) => {
     while (!condition()) {
       signal.throwIfAborted();
-      await new Promise((resolve) => setTimeout(resolve, POLL_INTERVAL_MS));
+      await delay(POLL_INTERVAL_MS);
     }
   };
   switch (action) {

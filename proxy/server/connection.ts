@@ -3,6 +3,7 @@
  * operation, because a server may accept a connection and then hang.
  */
 
+import { setTimeout as delay } from "node:timers/promises";
 import { BackendRefused } from "../../core/auth/client.ts";
 import type { BackendSecret } from "../../core/auth/exchange.ts";
 import {
@@ -264,17 +265,8 @@ export function reasonOf(error: unknown): string {
 }
 
 /** Resolves early if `signal` is aborted. */
-export function sleep(ms: number, signal: AbortSignal): Promise<void> {
-  if (signal.aborted) return Promise.resolve();
-  return new Promise((resolve) => {
-    const timer = setTimeout(done, clampDelay(ms));
-    function done() {
-      clearTimeout(timer);
-      signal.removeEventListener("abort", done);
-      resolve();
-    }
-    signal.addEventListener("abort", done, { once: true });
-  });
+export async function sleep(ms: number, signal: AbortSignal): Promise<void> {
+  await delay(clampDelay(ms), undefined, { signal }).catch(() => {});
 }
 
 /** Whether the node has another address by now. */

@@ -3,6 +3,7 @@
  * transaction starts there, but running ones can finish.
  */
 
+import { setTimeout as delay } from "node:timers/promises";
 import {
   type ClusterState,
   hasPrimary,
@@ -51,7 +52,6 @@ interface ServingEngine {
 }
 
 const POLL_INTERVAL_MS = 25;
-const sleep = (ms: number) => new Promise<void>((resolve) => setTimeout(resolve, ms));
 
 export class Draining {
   readonly #engine: ServingEngine;
@@ -159,7 +159,7 @@ export class Draining {
         shouldStop()
       )
         return false;
-      await sleep(POLL_INTERVAL_MS);
+      await delay(POLL_INTERVAL_MS);
     }
     return true;
   }

@@ -2,6 +2,8 @@
  * Applies server_login_retry to one server that is starting, stopping or recovering. Other
  * rejections depend on the user or the password, so they must not delay other logins.
  */
+
+import { setTimeout as delay } from "node:timers/promises";
 import { BackendRefused } from "../../core/auth/client.ts";
 import type { Clock } from "../../core/base/ports.ts";
 import { withTimeoutOr } from "../../core/base/timer.ts";
@@ -36,7 +38,7 @@ export class LoginBackoff {
     if (remainingMs > RETRY_WAIT_MAX_MS) throw this.#refusal.error;
     const { promise, resolve } = Promise.withResolvers<BackendRefused | undefined>();
     this.#retry = promise;
-    if (remainingMs > 0) await new Promise((wake) => setTimeout(wake, remainingMs));
+    if (remainingMs > 0) await delay(remainingMs);
     return await this.#attempt(login, (error) => {
       if (this.#retry === promise) this.#retry = undefined;
       resolve(error);

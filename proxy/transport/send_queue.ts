@@ -70,12 +70,7 @@ export class SendQueue {
     }
     if (end === this.#head + 1) return head;
     countGarbage(size);
-    const joined = new Uint8Array(size);
-    let at = 0;
-    for (const chunk of this.#chunks.slice(this.#head, end)) {
-      joined.set(chunk, at);
-      at += chunk.length;
-    }
+    const joined = Buffer.concat(this.#chunks.slice(this.#head, end), size);
     this.#head = end - 1;
     this.#chunks[this.#head] = joined;
     return joined;

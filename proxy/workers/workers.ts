@@ -3,6 +3,7 @@
  * and broadcasts shared state.
  */
 
+import { setTimeout as delay } from "node:timers/promises";
 import type { PoolKey } from "../../core/auth/pool_key.ts";
 import { PgpoolError } from "../../core/base/errors.ts";
 import type { Log } from "../../core/base/ports.ts";
@@ -218,7 +219,7 @@ export class Workers implements ClientService {
   }
 
   async #replace(index: number, delayMs: number): Promise<void> {
-    await new Promise((resolve) => setTimeout(resolve, Math.max(0, delayMs)));
+    await delay(Math.max(0, delayMs));
     if (this.#phase !== "serving") return;
     try {
       await this.#start(index);
@@ -316,7 +317,7 @@ export class Workers implements ClientService {
       const down = [...queried.keys()].filter((at) => isDown(queried[at]));
       if (down.length === 0 || this.#phase !== "serving") return false;
       while (down.every((at) => isDown(this.#workers[at])) && this.#phase === "serving") {
-        await new Promise((resolve) => setTimeout(resolve, RETRY_MS));
+        await delay(RETRY_MS);
       }
     }
   }
@@ -564,7 +565,7 @@ export class Workers implements ClientService {
   async untilEmpty(): Promise<void> {
     if (this.#phase === "serving") this.#phase = "draining";
     // Workers refuse the clients that reach them after this call.
-    while (this.#waiting.length > 0) await new Promise((resolve) => setTimeout(resolve, RETRY_MS));
+    while (this.#waiting.length > 0) await delay(RETRY_MS);
     const all = this.#serving.map(({ calls }) => calls.call("untilEmpty", []).catch(() => {}));
     await Promise.all([...all, this.#engine.untilEmpty()]);
   }

@@ -3,6 +3,7 @@
  * timeout. Responses have few fields and encode numbers as strings.
  */
 
+import { setTimeout as delay } from "node:timers/promises";
 import type { Change, Condition, Contents, StoreRequest, StoreResponse } from "./store.ts";
 
 export type EtcdSettings = {
@@ -148,7 +149,7 @@ export class EtcdClient {
       }
       if (signal.aborted) return;
       if (endpoint === this.#endpoint) this.#endpointIndex++;
-      await new Promise((resolve) => setTimeout(resolve, WATCH_RETRY_MS));
+      await delay(WATCH_RETRY_MS);
     }
   }
 

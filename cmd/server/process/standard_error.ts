@@ -4,6 +4,7 @@
  */
 
 import { fstatSync, writeSync } from "node:fs";
+import { setTimeout as delay } from "node:timers/promises";
 import type { Config } from "../../../core/config/schema.ts";
 
 /** Bytes queued for a slow reader. Further messages are dropped. */
@@ -98,7 +99,6 @@ export class StandardError {
   /** Resolves when the queue is empty, or on timeout. */
   async drain(): Promise<void> {
     const deadline = performance.now() + FLUSH_TIMEOUT_MS;
-    while (this.#queuedBytes > 0 && performance.now() < deadline)
-      await new Promise((resolve) => setTimeout(resolve, RETRY_MS));
+    while (this.#queuedBytes > 0 && performance.now() < deadline) await delay(RETRY_MS);
   }
 }

@@ -79,7 +79,7 @@ export class LeaderSync {
       await this.idle();
       if (this.#lastResponse > lastRequest) return true;
       if (this.#deps.isStopped() || performance.now() >= deadline) return false;
-      await new Promise((resolve) => setTimeout(resolve, RETRY_MS));
+      await delay(RETRY_MS);
     }
   }
 

@@ -5,6 +5,7 @@
 
 import { randomInt } from "node:crypto";
 import { hostname, type as systemName } from "node:os";
+import { setTimeout as delay } from "node:timers/promises";
 import { ConfigError } from "../../../core/base/errors.ts";
 import type { Log, ProcessControl } from "../../../core/base/ports.ts";
 import { type ClusterState, hasPrimary, nodeId } from "../../../core/base/state.ts";
@@ -421,7 +422,7 @@ export class Watchdog implements WatchdogPeers {
       const result = await this.#vote(call);
       const action = requesterAction(call.name, result);
       if (action === "retry" && tries < RETRIES && !isOverdue(details, performance.now() - since)) {
-        await new Promise((resolve) => setTimeout(resolve, RETRY_MS));
+        await delay(RETRY_MS);
         continue;
       }
       if (action !== "execute")

@@ -67,13 +67,7 @@ export function encodeAdminOnly(
     if (!hasFailed) encoded.push(encodeAdminResponse(response));
     hasFailed ||= response.kind === "error";
   }
-  const all = new Uint8Array(encoded.reduce((size, each) => size + each.length, 0));
-  let at = 0;
-  for (const each of encoded) {
-    all.set(each, at);
-    at += each.length;
-  }
-  return all;
+  return Buffer.concat(encoded);
 }
 
 /** Builds the query string for the servers. `responses` has an entry for each admin command. */

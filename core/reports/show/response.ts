@@ -137,11 +137,7 @@ export function encodeAdminResponse(response: AdminResponse): Uint8Array {
     case "done": {
       const complete = commandComplete(response.tag);
       const notice = noticeOf(response);
-      if (notice === undefined) return complete;
-      const both = new Uint8Array(notice.length + complete.length);
-      both.set(notice);
-      both.set(complete, notice.length);
-      return both;
+      return notice === undefined ? complete : Buffer.concat([notice, complete]);
     }
   }
 }

@@ -4,6 +4,7 @@
  * core/failover/promotion/promotion.ts makes the decisions.
  */
 
+import { setTimeout as delay } from "node:timers/promises";
 import { BackendRefused } from "../../../core/auth/client.ts";
 import type { Log } from "../../../core/base/ports.ts";
 import {
@@ -781,6 +782,6 @@ export async function promoteAndWait(
       unblockAt = (await unblockReplay(backend, log))
         ? performance.now() + UNBLOCK_INTERVAL_MS
         : end;
-    await new Promise((resolve) => setTimeout(resolve, PROMOTE_POLL_MS));
+    await delay(PROMOTE_POLL_MS);
   }
 }

@@ -6,6 +6,7 @@ import { timestampText } from "../../../core/sql/syntax/time_expressions.ts";
 import { BACKEND } from "../../../core/wire/codes.ts";
 import { HEADER_SIZE } from "../../../core/wire/frame.ts";
 import { encodeFrontend } from "../../../core/wire/frontend.ts";
+import { concatenated } from "../protocol/partial_frame.ts";
 import { IN_TRANSACTION } from "../protocol/pending_response.ts";
 import { int32 } from "../protocol/server_frames.ts";
 
@@ -22,10 +23,7 @@ export const timestampRequest = encodeFrontend({
 
 /** Prepends the request to a Query, since one buffer is sent faster than two. */
 export function withTimestampRequest(query: Uint8Array): Uint8Array {
-  const both = new Uint8Array(timestampRequest.length + query.length);
-  both.set(timestampRequest);
-  both.set(query, timestampRequest.length);
-  return both;
+  return concatenated([timestampRequest, query]);
 }
 
 /** The value follows its length in the FunctionCallResponse, and ReadyForQuery follows that. */

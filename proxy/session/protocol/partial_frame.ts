@@ -56,7 +56,10 @@ export function retainMessage(bytes: Uint8Array, at: number, end: number): Uint8
   return hasOwnBuffer ? bytes.subarray(at, end) : bytes.slice(at, end);
 }
 
-/** Always copies, as the received bytes may be a small part of a large buffer. */
+/**
+ * Always copies, as the received bytes may be a small part of a large buffer. `Buffer.concat` would
+ * not do: `retainMessage` needs a `slice` that copies, and a pooled Buffer retains its whole pool.
+ */
 export function joined(pieces: readonly Uint8Array[], size: number): Uint8Array {
   countGarbage(size);
   const whole = new Uint8Array(size);
