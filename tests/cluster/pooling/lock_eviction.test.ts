@@ -258,7 +258,7 @@ async function stall(own: Scope, preamble: readonly string[], config: object = {
   const before = evictionCount();
   const untilEvicted = () => eventually(async () => evictionCount() > before);
   const unlock = () => Promise.all([holder.rows("COMMIT"), ...running]);
-  return { pgpool, client, other, untilEvicted, unlock };
+  return { pgpool, holder, client, other, untilEvicted, unlock };
 }
 
 test("an evicted block sends the client only the response to its statement", async () => {
@@ -305,6 +305,31 @@ test("a cancel request that races with an eviction is not lost", async () => {
     expect((await inserted).errors.map(({ C }) => C)).toEqual(["57014"]);
   }
   await unlock();
+});
+
+test.each([
+  ["in autocommit", [], "I"],
+  ["in a block", ["BEGIN", setLocal], "E"],
+])("a cancel request during the lock check fails a statement %s", async (_, opening, status) => {
+  await using own = new Scope();
+  // The check sends its signal, then waits for a lock of the test.
+  await primary.sql(`ALTER FUNCTION pg_cancel_backend RENAME TO send_cancel;
+    CREATE FUNCTION pg_catalog.pg_cancel_backend(pid int) RETURNS boolean LANGUAGE sql
+      AS 'SELECT send_cancel(pid); SELECT pg_advisory_xact_lock(2); SELECT true'`);
+  own.defer(async () => {
+    await primary.sql(`DROP FUNCTION pg_cancel_backend;
+      ALTER FUNCTION send_cancel RENAME TO pg_cancel_backend`);
+  });
+  const { client, holder, untilEvicted, unlock } = await stall(own, opening);
+  await holder.rows("SELECT pg_advisory_lock(2)");
+  const inserted = client.query(insert);
+  await untilEvicted();
+  await client.cancel();
+  await holder.rows("SELECT pg_advisory_unlock(2)");
+  await unlock();
+  expect(await inserted).toMatchObject({ errors: [{ C: "57014" }], status });
+  expect((await client.query("COMMIT")).status).toBe("I");
+  expect(await primary.value("SELECT count(*) FROM orders WHERE id = 100")).toBe("0");
 });
 
 test("a statement that met a short lock does not wait for the end of the long one", async () => {

@@ -88,7 +88,11 @@ export class Eviction {
 
   /** The client's own cancel request must fail its statement. */
   onClientCancel(): void {
+    const { internalQueries, responses, stream } = this.#session;
     this.#link = undefined;
+    // Until the lock check ends, the statement is neither on a server nor in the pool's queue.
+    if (this.blocksClient && responses.empty && stream.waitingType !== undefined)
+      internalQueries.onAwaited();
   }
 
   onDrained(): void {
