@@ -382,7 +382,7 @@ export type StreamingCheckPorts = {
   /** See `CommitCheck`. */
   readonly commits: {
     appliesTo(node: NodeId): boolean;
-    setPrimaryRecorded(isRecorded: boolean): void;
+    setPrimaryProbed(isProbed: boolean): void;
     missingCommits(node: NodeId, seen?: WritableServer): Promise<string | undefined>;
   };
   /** False during follow_primary_command and other transitions. */
@@ -493,7 +493,7 @@ export class StreamingCheck {
       if (primary !== undefined) queueMicrotask(() => this.verifier.onPrimaryChanged(primary));
       // The end of a quarantine is a local decision, not the leader's choice.
       if (primary !== undefined && primary !== previous.quarantinedPrimary)
-        ports.commits.setPrimaryRecorded(false);
+        ports.commits.setPrimaryProbed(false);
       if (primary === undefined) ports.lastPrimary.flush();
       else void this.#onNewPrimary(primary);
     });
@@ -508,7 +508,10 @@ export class StreamingCheck {
     if (!isStreamingMode(controller.state) || deps.config().sr_check_user === "") return;
     if (lastPrimary.recordOf(deps.addressOf(node)) !== undefined) {
       // The leader may have accepted a restart that this pgpool has not recorded.
-      await this.verifyPrimary(node).catch(() => undefined);
+      const failure = await this.verifyPrimary(node).catch(reasonOf);
+      // The leader's choice does not cover the server that starts at this address later.
+      if (failure !== undefined && controller.state.primary === node)
+        this.#ports.commits.setPrimaryProbed(true);
       return;
     }
     const probe = await probeNode(deps, node, this.#stop.signal).catch(() => undefined);
@@ -525,7 +528,7 @@ export class StreamingCheck {
     const { lsn } = wal ?? probe;
     const server = serverOf(deps.addressOf(node));
     lastPrimary.update({ server, lineage, lsn, serverId: wal?.serverId });
-    this.#ports.commits.setPrimaryRecorded(true);
+    this.#ports.commits.setPrimaryProbed(true);
   }
 
   /** Checks a primary that has restarted. Records it, or detaches it and returns the reason. */

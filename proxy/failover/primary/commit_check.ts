@@ -38,8 +38,8 @@ const LEADER_DECISION_MS = 10_000;
 
 export class CommitCheck {
   readonly #ports: CommitCheckPorts;
-  /** False from a change of the primary until its first probe is recorded. */
-  #isPrimaryRecorded = false;
+  /** False from a change of the primary until the end of its first probe. */
+  #isPrimaryProbed = false;
   /** The first refusal of the current primary under the current leader. */
   #refusal: { readonly leader: string | undefined; readonly at: number } | undefined;
 
@@ -47,8 +47,8 @@ export class CommitCheck {
     this.#ports = ports;
   }
 
-  setPrimaryRecorded(isRecorded: boolean): void {
-    this.#isPrimaryRecorded = isRecorded;
+  setPrimaryProbed(isProbed: boolean): void {
+    this.#isPrimaryProbed = isProbed;
     this.#refusal = undefined;
   }
 
@@ -135,7 +135,7 @@ export class CommitCheck {
     const { deps, state, lastPrimary, peers } = this.#ports;
     if (state().primary !== node) return false;
     if (lastPrimary.recordOf(deps.addressOf(node)) === undefined) return true;
-    return peers?.isLeader === false && !this.#isPrimaryRecorded;
+    return peers?.isLeader === false && !this.#isPrimaryProbed;
   }
 
   /** Omits standbys that an operator detached, which is how their WAL is given up. */

@@ -225,8 +225,8 @@ etcdTest("a pgpool that is not the leader also refuses a restored primary", asyn
   });
 });
 
-systemTest("a pgpool that is not the leader uses a primary that the leader accepts", async () => {
-  await using scope = new Scope();
+/** Three pgpools that do not detach the primary. Its snapshot lacks a row that the standby has. */
+async function createWithSnapshot(scope: Scope) {
   const primary = await Postgres.create(scope, { hba });
   await primary.sql("CREATE TABLE t (v int)");
   await primary.stop();
@@ -244,6 +244,31 @@ systemTest("a pgpool that is not the leader uses a primary that the leader accep
       backend_flag0: "DISALLOW_TO_FAILOVER",
     },
   });
+  return { primary, cluster };
+}
+
+systemTest("a pgpool that joins while the primary is down refuses it once restored", async () => {
+  await using scope = new Scope();
+  const { primary, cluster } = await createWithSnapshot(scope);
+  await cluster.withDiagnostics(async () => {
+    await cluster.start();
+    const other = cluster.pgpool(((await cluster.untilAgreed()).id + 1) % 3);
+    await eventually(() => existsSync(join(other.dir, "pgpool_primary")));
+    await other.stop();
+    await primary.kill();
+    await other.start();
+    await other.logged(/could not query the role of DB node id: 0/);
+    await shell(scope, primary, "rm -r ./*; cp -a ../snapshot/. .");
+    await primary.start();
+    const errorOfWrite = () => other.sql("INSERT INTO t VALUES (2)").then(String, String);
+    expect(await errorOfWrite()).toMatch(/not used as the primary/);
+    expect(await rowsOf(primary)).toBeNull();
+  });
+});
+
+systemTest("a pgpool that is not the leader uses a primary that the leader accepts", async () => {
+  await using scope = new Scope();
+  const { primary, cluster } = await createWithSnapshot(scope);
   await cluster.withDiagnostics(async () => {
     await cluster.start();
     const { id } = await cluster.untilAgreed();
