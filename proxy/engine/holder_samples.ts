@@ -51,8 +51,10 @@ function* heldConnections(clusters: Iterable<ClusterEngine>) {
 function holderOf(borrower: Borrower, budget: Budget): Holder {
   if (!(borrower instanceof Lease && borrower.host instanceof Client) || borrower.isBusy)
     return INTERNAL;
-  const { request, leases, source } = borrower.host;
+  const { request, leases, source, recorder } = borrower.host;
   const state = stateOf(borrower, borrower.host);
+  // The statement has not been sent yet, so the last recorded one is its predecessor.
+  if (state === "active" && recorder.waits.isWaiting) return INTERNAL;
   // Outside a transaction, the last statement does not explain why the connection is held.
   const last =
     state === "pinned" || state === "idle"

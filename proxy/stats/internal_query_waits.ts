@@ -6,6 +6,8 @@
 import type { Clock } from "../../core/base/ports.ts";
 
 export class InternalQueryWaits {
+  /** Whether a statement is waiting now. */
+  isWaiting = false;
   readonly #clock: Clock;
   #since = 0;
   /** The wait of the statement that is being routed. */
@@ -18,20 +20,24 @@ export class InternalQueryWaits {
   }
 
   begin(): void {
+    this.isWaiting = true;
     this.#since = this.#clock();
   }
 
   end(): void {
+    this.isWaiting = false;
     this.#waited += this.#clock() - this.#since;
   }
 
   /** The internal query failed, and so did the statement. */
   clear(): void {
+    this.isWaiting = false;
     this.#waited = 0;
   }
 
   /** Called once the statement is routed, even if it gets an internal response. */
   statement(): void {
+    this.isWaiting = false;
     this.#sent = this.#waited;
     this.#waited = 0;
   }

@@ -104,6 +104,28 @@ test("each holder is reported with its state, to authorized users only", async (
   expect(others).not.toContain("pg_sleep");
 });
 
+test("a catalog lookup is not attributed to the client's previous statement", async () => {
+  await using scope = new Scope();
+  const { login } = await start(scope, { default_pool_size: 1 });
+  const [admin, client] = [await login("monitor", "", "pgbouncer"), await login("app")];
+  await client.rows("BEGIN");
+  await client.rows("SELECT 1 AS previous");
+  const pid = Number(
+    await primary.value("SELECT pid FROM pg_stat_activity WHERE query = 'SELECT 1 AS previous'"),
+  );
+  const secondsIn = async (state: string) =>
+    (await admin.rows("SHOW pool_holders"))
+      .filter((row) => row["state"] === state)
+      .reduce((sum, row) => sum + Number(row["seconds"]), 0);
+  const [active, internal] = [await secondsIn("active"), await secondsIn("internal")];
+  process.kill(pid, "SIGSTOP");
+  scope.defer(() => void process.kill(pid, "SIGCONT"));
+  client.send(query("SELECT slow()"));
+  const held = async () => (await secondsIn("internal")) + (await secondsIn("active"));
+  await eventually(async () => (await held()) >= active + internal + 2);
+  expect(await secondsIn("active")).toBe(active);
+});
+
 test("doctor recommends lazy_transactions for idle transactions that have only read", async () => {
   await using scope = new Scope();
   await primary.sql("CREATE TABLE visits (n int); GRANT ALL ON visits TO app");

@@ -163,7 +163,9 @@ test.each([
     for (const client of clients) client.send(frame("Q", cString(sql)));
     const holders = await eventually(
       () => admin.rows("SHOW pool_holders"),
-      (rows) => rows.some(({ seconds }) => Number(seconds) >= 3),
+      // Logins and catalog lookups held the pool first, and doctor requires a majority.
+      ([top]) =>
+        top?.["state"] === "active" && Number(top["seconds"]) >= 3 && Number(top["percent"]) > 50,
     );
     expect(holders[0]).toMatchObject({ state: "active", query, query_id: id });
     expect(await doctor(pgpool)).toContain(`pgpool pcp block_statement --duration 10min ${id}`);
