@@ -24,7 +24,8 @@ capped = max_user_connections=${LIMIT}`;
     backends: [server],
     config: {
       ...{ workers: WORKERS, pool_mode: "transaction", pools_file: "pools.ini" },
-      ...{ stall_reserve_size: 3, query_wait_timeout: 20 },
+      // With a reserve, statements that a busy machine delays would get extra connections.
+      ...{ stall_reserve_size: 0, query_wait_timeout: 20 },
     },
     files: { "pools.ini": pools },
   });
@@ -59,6 +60,14 @@ async function untilWaiting(database: string, count: number): Promise<void> {
   await eventually(
     () => client.rows("SHOW pool_server_pools"),
     (rows) => rows.some((row) => row["database"] === database && Number(row["waiting"]) === count),
+  );
+}
+
+async function setReserveSize(size: number): Promise<void> {
+  pgpool.reload({ stall_reserve_size: size });
+  await eventually(
+    () => pgpool.sql("PGPOOL SHOW stall_reserve_size"),
+    ([row]) => row?.["stall_reserve_size"] === String(size),
   );
 }
 
@@ -109,6 +118,8 @@ test("steady load reopens no connections, and every worker is served", async () 
 
 test("the stall reserve serves a worker that has lent all its connections", async () => {
   await using own = new Scope();
+  await setReserveSize(3);
+  own.defer(() => setReserveSize(0));
   const [first = [], [quick] = []] = await connect(own, "sized");
   const locker = await RawClient.login(
     { host: "127.0.0.1", port: server.port },
