@@ -13,6 +13,7 @@ import {
 import type { Config } from "../../core/config/schema.ts";
 import { movesCluster, onlyServerOf, writeNodes } from "../../core/config/server_move.ts";
 import { serverOf } from "../../core/failover/primary/primary_record.ts";
+import { statementCountOf } from "../../core/reports/view/counters.ts";
 import type { AdminView } from "../../core/reports/view/view.ts";
 import type { ClientService } from "../../proxy/engine/client_service.ts";
 import type { NodeProbe } from "../../proxy/failover/health/probes.ts";
@@ -190,10 +191,7 @@ async function clientLogins({ clients }: MoveContext): Promise<readonly Login[]>
 }
 
 const hasRunStatements = (view: AdminView): boolean =>
-  view.cluster.nodes.some(({ id }) => {
-    const { select, insert, update, delete: deleted, ddl, other } = view.node(id).counters;
-    return select + insert + update + deleted + ddl + other > 0;
-  });
+  view.cluster.nodes.some(({ id }) => statementCountOf(view.node(id).counters) > 0);
 
 const serverLogins = (config: Config, clients: readonly Login[]): Login[] =>
   clients.flatMap((client) => serverLoginOf(config, client) ?? []);

@@ -31,7 +31,7 @@ import { BlockingRequest } from "../../proxy/workers/blocking_request.ts";
 import { DdlNotifier } from "../../proxy/workers/ddl_notifier.ts";
 import { importLoadedFiles, type LoadedFiles } from "../../proxy/workers/loaded_files.ts";
 import { PassedClients } from "../../proxy/workers/passed_clients.ts";
-import { activityOf, countsOf, type ReportDetail, reportOf } from "../../proxy/workers/report.ts";
+import { countsOf, type ReportDetail, reportOf } from "../../proxy/workers/report.ts";
 import {
   type AllReports,
   type DrainHandle,
@@ -366,7 +366,7 @@ class Worker {
 
   /** The counters must outlive this process. An idle worker sends nothing, to avoid wakeups. */
   #reportCounters(): void {
-    const activity = activityOf(this.#engine);
+    const { activity } = this.#engine.meters;
     if (activity === this.#reportedActivity) return;
     this.#reportedActivity = activity;
     this.#main.notify("reportCounters", countsOf(this.#engine));

@@ -1,6 +1,6 @@
 /** Reads the counters for the activity history and the lock monitor. It runs often, so it builds no client views. */
 import type { ActivityCounters } from "../../core/reports/view/activity.ts";
-import type { Histogram } from "../../core/reports/view/view.ts";
+import { statementCountOf } from "../../core/reports/view/counters.ts";
 import type { Engine } from "./engine.ts";
 import { replicationOf } from "./login_view.ts";
 import { waitingClients } from "./waiting_clients.ts";
@@ -13,7 +13,6 @@ export function activityCounters({
   coarseNow,
   cluster,
   meters,
-  loginFailures,
 }: Engine): ActivityCounters {
   let active = 0;
   let waiting = waitingClients(clients).length;
@@ -27,25 +26,21 @@ export function activityCounters({
     if (slowMs >= 0 && client.cluster === cluster && replicationOf(client.request) === undefined)
       newestSlowMs = Math.min(newestSlowMs, slowMs);
   }
-  const traffic = [...meters.databases.values()];
-  const nodes = cluster.state.nodes.map(({ id }) => cluster.counters.of(id));
+  const totals = meters.totals();
+  const traffic = [...totals.databases.values()];
+  const nodes = cluster.state.nodes.map(({ id }) => cluster.counters.statsOf(id).counters);
   return {
     queries: sum(traffic.map(({ queries }) => queries)),
     transactions: sum(traffic.map(({ transactions }) => transactions)),
     serverErrors: sum(nodes.map(({ panic, fatal, error }) => panic + fatal + error)),
-    loginFailures: sum([...loginFailures.values()]),
-    poolTimeouts: sum([...meters.poolWaits.values()].map(({ timeouts }) => timeouts)),
-    nodeStatements: nodes.map(({ panic, fatal, error, ...statements }) =>
-      sum(Object.values(statements)),
-    ),
-    requests: copyOf(meters.requests),
-    overhead: copyOf(meters.overhead),
+    loginFailures: sum([...totals.loginFailures.values()]),
+    poolTimeouts: sum([...totals.pools.values()].map(({ timeouts }) => timeouts)),
+    nodeStatements: nodes.map(statementCountOf),
+    requests: totals.requests,
+    overhead: totals.overhead,
     clients: { connected: clients.count, active, waiting },
     newestSlowMs: Number.isFinite(newestSlowMs) ? newestSlowMs : undefined,
   };
 }
 
 const sum = (values: readonly number[]): number => values.reduce((a, b) => a + b, 0);
-
-const copyOf = ({ bounds, counts, sum }: Histogram): Histogram =>
-  structuredClone({ bounds, counts, sum });

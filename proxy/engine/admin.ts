@@ -143,12 +143,11 @@ export function adminView(engine: Engine, client?: Client): AdminView {
         since: wallTime(engine, each.since),
         login: login && { ...login, connectedAt: wallTime(engine, login.connectedAt) },
       })),
-    times: () => engine.meters,
+    totals: () => engine.meters.totals(),
     isolation: () => engine.meters.isolation,
     holders: () => engine.meters.holders.view(),
     statements: () => engine.meters.statements.view(),
     gate: engine.gate,
-    loginFailures: () => engine.loginFailures,
     loginDelays: () => engine.loginDelays.view(),
     deleteCached: (query) => {
       const database = isStandalone ? undefined : client?.request.database;
@@ -162,16 +161,7 @@ export function adminView(engine: Engine, client?: Client): AdminView {
 function nodeViewOf(engine: Engine, id: NodeId): NodeView {
   const { stats, isReachable, locks } = engine.cluster.control.healthOf(id);
   const pgStatus = isReachable === undefined ? "unknown" : isReachable ? "up" : "down";
-  const { counters } = engine.cluster;
-  return {
-    counters: counters.of(id),
-    reasons: counters.reasonsOf(id),
-    waits: counters.waitsOf(id),
-    fence: counters.fenceWaitsOf(id),
-    pgStatus,
-    healthCheck: stats,
-    locks,
-  };
+  return { ...engine.cluster.counters.statsOf(id), pgStatus, healthCheck: stats, locks };
 }
 
 /** `holder` is the client or login that uses the set. */

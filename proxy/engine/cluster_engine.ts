@@ -56,7 +56,7 @@ import { SnapshotGate } from "../session/handler/snapshots.ts";
 import type { UnnamedBudget } from "../session/handler/unnamed_budget.ts";
 import type { StatementPolicies } from "../session/statements/statement_policies.ts";
 import { Counters } from "../stats/counters.ts";
-import type { Meters } from "../stats/meter.ts";
+import type { Meters } from "../stats/meters.ts";
 import type { Clients } from "./clients.ts";
 import { type AuthQueryFactory, ClusterAuth } from "./cluster_auth.ts";
 import { ClusterConnections } from "./cluster_connections.ts";
@@ -71,7 +71,6 @@ export interface ProcessServices {
   readonly createAuthQuery: AuthQueryFactory | undefined;
   readonly fenceLogin: (() => BackendLogin) | undefined;
   readonly monitorConnections: Pick<MonitorConnections, "query"> | undefined;
-  readonly loginFailures: Map<string, number>;
   readonly limits: Limits;
   readonly backendDeps: BackendDeps;
   readonly coarseNow: number;
@@ -211,7 +210,7 @@ export class ClusterEngine implements LoginEngine {
           })
         : undefined;
     this.control = options.control;
-    this.counters = options.counters ?? new Counters(process.loginFailures);
+    this.counters = options.counters ?? new Counters();
     this.accessValidator = new AccessValidator(
       steadyClock,
       (database) => this.relcache.catalogOf(database).migrations,

@@ -38,7 +38,7 @@ import { MessageBudget } from "../session/handler/message_budget.ts";
 import { UnnamedBudget } from "../session/handler/unnamed_budget.ts";
 import { StatementBlocks } from "../session/statements/statement_blocks.ts";
 import { StatementPolicies } from "../session/statements/statement_policies.ts";
-import { Meters } from "../stats/meter.ts";
+import { Meters } from "../stats/meters.ts";
 import type { Conn } from "../transport/conn.ts";
 import { reclaimMemory } from "../transport/garbage.ts";
 import { randomBytes } from "../util/random_bytes.ts";
@@ -132,8 +132,6 @@ export class Engine implements ProcessServices {
   readonly startedAt: number;
   readonly pool: Pool;
   readonly slots: Slots;
-  /** Failed logins by SQLSTATE. */
-  readonly loginFailures = new Map<string, number>();
   readonly meters: Meters;
   readonly messageBudget = new MessageBudget();
   readonly unnamedBudget = new UnnamedBudget();

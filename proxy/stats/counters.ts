@@ -1,29 +1,14 @@
 /** The counters of each node, for SHOW pool_backend_stats and SHOW pool_nodes. */
 
 import type { NodeId } from "../../core/base/state.ts";
+import { fenceCounters, type NodeCounts, nodeCounters } from "../../core/reports/view/counters.ts";
 import { REASON_INDEX, type RouteReason } from "../../core/reports/view/route_reasons.ts";
-import type { FenceWaitsView, NodeCountersView } from "../../core/reports/view/view.ts";
+import type { NodeStats } from "../../core/reports/view/view.ts";
 import type { StatementCounter } from "../../core/sql/analysis/analyze.ts";
-import { add, namedCounters, newCounters, TRAFFIC } from "./counter_arrays.ts";
+import { add, indexesOf, namedCounters, newCounters, TRAFFIC } from "./counter_arrays.ts";
 
-/** The index of each kind of statement and of error in the array of a node. */
-const KIND_INDEX = {
-  select: 0,
-  insert: 1,
-  update: 2,
-  delete: 3,
-  ddl: 4,
-  other: 5,
-  panic: 6,
-  fatal: 7,
-  error: 8,
-} as const satisfies Record<keyof NodeCountersView, number>;
-
-const FENCE_INDEX = {
-  waits: 0,
-  timeouts: 1,
-  waitMs: 2,
-} as const satisfies Record<keyof FenceWaitsView, number>;
+const KIND_INDEX = indexesOf(nodeCounters);
+const FENCE_INDEX = indexesOf(fenceCounters);
 
 type NodeCounters = {
   readonly kinds: Float64Array;
@@ -34,55 +19,37 @@ type NodeCounters = {
 
 export class Counters {
   readonly #nodes: (NodeCounters | undefined)[] = [];
-  /** Failed logins by SQLSTATE. */
-  readonly refusals: Map<string, number>;
-
-  constructor(refusals = new Map<string, number>()) {
-    this.refusals = refusals;
-  }
 
   #countersOf(node: NodeId): NodeCounters {
     this.#nodes[node] ??= {
-      kinds: newCounters(KIND_INDEX),
+      kinds: newCounters(nodeCounters),
       reasons: newCounters(REASON_INDEX),
       waits: newCounters(REASON_INDEX),
-      fence: newCounters(FENCE_INDEX),
+      fence: newCounters(fenceCounters),
     };
     return this.#nodes[node];
   }
 
-  of(node: NodeId): NodeCountersView {
-    return namedCounters(this.#countersOf(node).kinds, KIND_INDEX);
+  statsOf(node: NodeId): NodeStats {
+    const { kinds, reasons, waits, fence } = this.#countersOf(node);
+    return {
+      counters: namedCounters(kinds, nodeCounters),
+      reasons,
+      waits,
+      fence: namedCounters(fence, fenceCounters),
+    };
   }
 
-  /** How many statements went to this node, by the index of their reason in `routeReasons`. */
-  reasonsOf(node: NodeId): Float64Array {
-    return this.#countersOf(node).reasons;
-  }
-
-  /** Milliseconds spent waiting for internal queries, by the same index. */
-  waitsOf(node: NodeId): Float64Array {
-    return this.#countersOf(node).waits;
-  }
-
-  fenceWaitsOf(node: NodeId): FenceWaitsView {
-    return namedCounters(this.#countersOf(node).fence, FENCE_INDEX);
-  }
-
-  statement(node: NodeId, kind: StatementCounter): void {
-    add(this.#countersOf(node).kinds, KIND_INDEX[kind], 1);
-  }
-
-  failure(node: NodeId, severity: "panic" | "fatal" | "error"): void {
-    add(this.#countersOf(node).kinds, KIND_INDEX[severity], 1);
+  increment(node: NodeId, name: keyof NodeCounts): void {
+    add(this.#countersOf(node).kinds, KIND_INDEX[name], 1);
   }
 
   routed(node: NodeId, why: RouteReason): void {
-    add(this.reasonsOf(node), REASON_INDEX[why], 1);
+    add(this.#countersOf(node).reasons, REASON_INDEX[why], 1);
   }
 
   waited(node: NodeId, why: RouteReason, ms: number): void {
-    add(this.waitsOf(node), REASON_INDEX[why], ms);
+    add(this.#countersOf(node).waits, REASON_INDEX[why], ms);
   }
 
   recordFenceWait(standby: NodeId, ms: number, hasPassed: boolean): void {
@@ -100,10 +67,6 @@ export class Counters {
     traffic: Float64Array | undefined,
   ): BoundCounter {
     return new BoundCounter(this.#countersOf(node), KIND_INDEX[kind], REASON_INDEX[why], traffic);
-  }
-
-  refused(sqlstate: string): void {
-    this.refusals.set(sqlstate, (this.refusals.get(sqlstate) ?? 0) + 1);
   }
 }
 

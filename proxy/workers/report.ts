@@ -1,7 +1,6 @@
 /** The state of one engine for SHOW, PCP and metrics, as values that can be sent to another process. */
 import { totalsOnly } from "../../core/reports/isolation/counts.ts";
-import type { WorkerReport } from "../../core/reports/view/merged_view.ts";
-import type { Histogram, TimesView } from "../../core/reports/view/view.ts";
+import { noClients, type WorkerReport } from "../../core/reports/view/merged_view.ts";
 import { adminView } from "../engine/admin.ts";
 import type { Engine } from "../engine/engine.ts";
 
@@ -14,7 +13,7 @@ export function reportOf(engine: Engine, detail: ReportDetail): WorkerReport {
   const brief = {
     ...counts,
     serverPools: view.serverPools(),
-    times: timesOf(view.times()),
+    totals: view.totals(),
     isolation: view.isolation(),
     holders: view.holders(),
     loginDelays: view.loginDelays(),
@@ -41,46 +40,14 @@ export function reportOf(engine: Engine, detail: ReportDetail): WorkerReport {
 }
 
 /** The counters retained after a worker exits. Cheap, since no clients are listed. */
-export function countsOf({ cluster, meters, loginDelays, loginFailures }: Engine): WorkerReport {
+export function countsOf({ cluster, meters }: Engine): WorkerReport {
   const { state, counters } = cluster;
   const { user, system } = process.cpuUsage();
   return {
-    ...{ slots: [], pooledClients: [], serverPools: [], waiting: [], servers: [], holders: [] },
-    times: { ...timesOf(meters), perSecond: new Map() },
+    ...noClients,
+    totals: { ...meters.totals(), perSecond: new Map() },
     isolation: meters.isolation.map(totalsOnly),
-    loginFailures,
-    loginDelays: { delayedCount: loginDelays.delayedCount, waitingCount: 0, origins: [] },
-    nodes: state.nodes.map(({ id }) => ({
-      counters: counters.of(id),
-      reasons: counters.reasonsOf(id),
-      waits: counters.waitsOf(id),
-      fence: counters.fenceWaitsOf(id),
-    })),
+    nodes: state.nodes.map(({ id }) => counters.statsOf(id)),
     usage: { cpuSeconds: (user + system) / 1_000_000, residentBytes: 0 },
   };
 }
-
-/** A cheap change indicator for the counters. */
-export function activityOf({ loginFailures, meters, loginDelays }: Engine): number {
-  let total = meters.activity + loginDelays.delayedCount;
-  for (const count of loginFailures.values()) total += count;
-  return total;
-}
-
-const timesOf = ({
-  requests,
-  overhead,
-  waits,
-  poolWaits,
-  databases,
-  perSecond,
-}: TimesView): TimesView => ({
-  requests: histogramOf(requests),
-  overhead: histogramOf(overhead),
-  waits: histogramOf(waits),
-  poolWaits,
-  databases,
-  perSecond,
-});
-
-const histogramOf = ({ bounds, counts, sum }: Histogram): Histogram => ({ bounds, counts, sum });

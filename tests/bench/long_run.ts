@@ -62,7 +62,7 @@ export async function longRun(
     await settled();
   }
   const { user, system } = process.cpuUsage(before);
-  const queries = [...engine.meters.databases.values()][0]?.queries ?? 0;
+  const queries = [...engine.meters.totals().databases.values()][0]?.queries ?? 0;
   if (queries < CLIENTS * QUERIES_OF_CLIENT) throw new Error(`only ${queries} queries were sent`);
   return (user + system) / queries;
 }

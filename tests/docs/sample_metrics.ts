@@ -2,12 +2,8 @@
 
 import { nodeId } from "../../core/base/state.ts";
 import { metricsOf } from "../../core/reports/metrics/metrics.ts";
-import type {
-  AdminView,
-  CacheView,
-  DatabaseTraffic,
-  PooledClientView,
-} from "../../core/reports/view/view.ts";
+import { databaseCounters, poolCounters, zeroCounts } from "../../core/reports/view/counters.ts";
+import type { AdminView, CacheView, PooledClientView } from "../../core/reports/view/view.ts";
 import { AT, cluster, view } from "../core/reports/views.ts";
 
 const cache: CacheView = {
@@ -25,21 +21,10 @@ const cache: CacheView = {
   forgotten: {},
 };
 
-const traffic: DatabaseTraffic = {
-  queries: 0,
-  transactions: 0,
-  received: 0,
-  sent: 0,
-  queryMs: 0,
-  transactionMs: 0,
-  assignments: 0,
-  waitMs: 0,
-};
-
 const pool = {
   ...{ node: nodeId(0), database: "app", user: "ann", clients: 1, connections: [] },
   ...{ size: 1, inUse: 1, pinned: 1, idle: 0, waiting: 0, longestWaitSeconds: 0 },
-  ...{ waits: 0, waitSeconds: 0, timeouts: 0, rejections: 0, evictions: 0 },
+  ...zeroCounts(poolCounters),
 };
 
 const pinned: PooledClientView = {
@@ -60,15 +45,15 @@ const fullView: AdminView = {
     nodes: cluster.nodes.map((node) => ({ ...node, delayByTime: node.id === 1 })),
   },
   cache: () => cache,
-  times: () => ({
-    ...view.times(),
-    databases: new Map([["app", traffic]]),
-    poolWaits: new Map([["app", pool]]),
+  totals: () => ({
+    ...view.totals(),
+    loginFailures: new Map([["28P01", 1]]),
+    databases: new Map([["app", zeroCounts(databaseCounters)]]),
+    pools: new Map([["app", pool]]),
   }),
   serverPools: () => [pool],
   isolation: () => [{ ...pool, recentTransactions: 0, counts: [inspections] }],
   pooledClients: () => [pinned],
-  loginFailures: () => new Map([["28P01", 1]]),
 };
 
 export const sampleMetrics = metricsOf(fullView, {

@@ -174,7 +174,7 @@ function pools(view: AdminView, { now }: ConsoleInfo): readonly Row[] {
 /** Databases in pools_file, used since startup, or paused or disabled by an operator. */
 const databaseNames = (view: AdminView): readonly string[] =>
   distinct([
-    ...view.times().databases.keys(),
+    ...view.totals().databases.keys(),
     ...poolKeys(view).map(({ database }) => database),
     ...view.gate.named,
     ...[...(view.config.pools?.databases.keys() ?? [])].filter((name) => name !== "*"),

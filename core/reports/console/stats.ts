@@ -1,6 +1,7 @@
 /** The rows of SHOW STATS, STATS_TOTALS, STATS_AVERAGES and TOTALS. Times are microseconds. */
 
-import type { AdminView, DatabaseTraffic } from "../view/view.ts";
+import { type DatabaseTraffic, databaseCounters, sumCounts } from "../view/counters.ts";
+import type { AdminView } from "../view/view.ts";
 import { hasPgbouncerColumns, type Row } from "./columns.ts";
 
 const microseconds = (ms: number): number => Math.round(ms * 1000);
@@ -34,7 +35,7 @@ const prefixed = (prefix: string, row: Row): Row =>
   Object.fromEntries(Object.entries(row).map(([name, value]) => [`${prefix}_${name}`, value]));
 
 function byDatabase(view: AdminView, rowOf: (total: Stats, average: Stats) => Row): readonly Row[] {
-  const { databases, perSecond } = view.times();
+  const { databases, perSecond } = view.totals();
   return [...databases]
     .sort(([a], [b]) => (a < b ? -1 : 1))
     .map(([database, traffic]) => ({
@@ -62,7 +63,7 @@ export const statsAverages = (view: AdminView): readonly Row[] =>
   byDatabase(view, (_, average) => ({ ...average, ...prefixed("avg", UNCOUNTED) }));
 
 export function totals(view: AdminView): readonly Row[] {
-  const { databases, perSecond } = view.times();
+  const { databases, perSecond } = view.totals();
   const isPgbouncer = hasPgbouncerColumns(view.config);
   const valuesOf = (all: Stats): Row => ({
     ...(isPgbouncer && { server_assignment_count: all.server_assignment_count }),
@@ -81,16 +82,5 @@ export function totals(view: AdminView): readonly Row[] {
   }).map(([name, value]) => ({ name, value }));
 }
 
-function sumOf(all: readonly DatabaseTraffic[]): DatabaseTraffic {
-  const sum = (name: keyof DatabaseTraffic) => all.reduce((total, each) => total + each[name], 0);
-  return {
-    queries: sum("queries"),
-    transactions: sum("transactions"),
-    received: sum("received"),
-    sent: sum("sent"),
-    queryMs: sum("queryMs"),
-    transactionMs: sum("transactionMs"),
-    waitMs: sum("waitMs"),
-    assignments: sum("assignments"),
-  };
-}
+const sumOf = (all: readonly DatabaseTraffic[]): DatabaseTraffic =>
+  sumCounts(databaseCounters, all);

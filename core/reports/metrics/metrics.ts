@@ -6,10 +6,19 @@ import type { Validity } from "../../config/certificate_expiry.ts";
 import { isAvailable } from "../../failover/health/readiness.ts";
 import { withoutSources } from "../isolation/counts.ts";
 import { connectionsOf, WAITING_FOR_SERVER, waitersOf } from "../view/clients.ts";
+import {
+  type CounterTable,
+  databaseCounters,
+  declarationsOf,
+  fenceCounters,
+  nodeCounters,
+  poolCounters,
+  processCounters,
+} from "../view/counters.ts";
 import type { ClusterChanges } from "../view/events.ts";
 import { pinsOf, poolUsageOf } from "../view/pool_usage.ts";
 import { routeReasons } from "../view/route_reasons.ts";
-import type { AdminView, FenceWaitsView, Histogram, PoolId } from "../view/view.ts";
+import type { AdminView, Histogram, PoolId } from "../view/view.ts";
 import { exporterMetrics } from "./exporter.ts";
 import type { Labels, Metric, Sample } from "./metric.ts";
 import { type WatchdogMetricsInfo, watchdogMetrics } from "./watchdog.ts";
@@ -67,6 +76,19 @@ const gauge = (name: string, help: string, samples: readonly Sample[]): Metric =
   samples,
 });
 
+/** The metrics that the counters of `table` declare, with a sample for each row. */
+function counterMetrics<Name extends string>(
+  table: CounterTable<Name>,
+  rows: readonly (readonly [Labels, Readonly<Record<NoInfer<Name>, number>>])[],
+): readonly Metric[] {
+  return declarationsOf(table).flatMap(([key, { metric }]) => {
+    if (metric === undefined) return [];
+    const { name, help, divisor = 1 } = metric;
+    const samples = rows.map(([labels, counts]) => ({ labels, value: counts[key] / divisor }));
+    return counter(name, help, samples);
+  });
+}
+
 const STATES: { readonly [activity: string]: string } = {
   Connecting: "connecting",
   "Execute command": "active",
@@ -87,7 +109,8 @@ function clientMetrics(view: AdminView, now: number): readonly Metric[] {
   const waiting = waitersOf(view, now);
   const longest = Math.max(0, ...waiting.map(({ longestMs }) => longestMs));
   const delays = view.loginDelays();
-  const loginFailures = [...view.loginFailures()].map(([sqlstate, value]): Sample => {
+  const totals = view.totals();
+  const loginFailures = [...totals.loginFailures].map(([sqlstate, value]): Sample => {
     return { labels: { cause: CAUSES[sqlstate] ?? "other", sqlstate }, value };
   });
   return [
@@ -110,11 +133,7 @@ function clientMetrics(view: AdminView, now: number): readonly Metric[] {
       one(longest / 1000),
     ),
     counter("pgpool_login_failures_total", "Failed logins by cause", loginFailures),
-    counter(
-      "pgpool_login_delays_total",
-      "Logins delayed after failures for the same user and address",
-      one(delays.delayedCount),
-    ),
+    ...counterMetrics(processCounters, [[{}, totals.process]]),
     gauge("pgpool_logins_delayed", "Logins currently delayed", one(delays.waitingCount)),
   ];
 }
@@ -134,10 +153,7 @@ const CAUSES: { readonly [sqlstate: string]: string } = {
 };
 
 function timeMetrics(view: AdminView): readonly Metric[] {
-  const { requests, overhead, waits, databases } = view.times();
-  const all = [...databases];
-  const byDatabase = (value: (traffic: (typeof all)[number][1]) => number): readonly Sample[] =>
-    all.map(([database, traffic]) => ({ labels: { database }, value: value(traffic) }));
+  const { requests, overhead, waits, databases } = view.totals();
   return [
     histogram("pgpool_request_seconds", "Request latency", requests),
     histogram("pgpool_request_own_seconds", "Request processing time in pgpool", overhead),
@@ -146,25 +162,9 @@ function timeMetrics(view: AdminView): readonly Metric[] {
       "Time spent waiting for a client slot or a pooled connection",
       waits,
     ),
-    counter(
-      "pgpool_queries_total",
-      "Client queries",
-      byDatabase((each) => each.queries),
-    ),
-    counter(
-      "pgpool_transactions_total",
-      "Client transactions, including autocommit statements",
-      byDatabase((each) => each.transactions),
-    ),
-    counter(
-      "pgpool_received_bytes_total",
-      "Bytes received from clients",
-      byDatabase((each) => each.received),
-    ),
-    counter(
-      "pgpool_sent_bytes_total",
-      "Bytes received from servers for clients",
-      byDatabase((each) => each.sent),
+    ...counterMetrics(
+      databaseCounters,
+      [...databases].map(([database, traffic]) => [{ database }, traffic]),
     ),
   ];
 }
@@ -195,50 +195,26 @@ function connectionMetric(view: AdminView): Metric {
 }
 
 function poolMetrics(view: AdminView, now: number): readonly Metric[] {
-  const byPool = <K extends string>(pools: readonly (PoolId & Record<K, number>)[], key: K) =>
-    pools.map((pool): Sample => {
-      const { database, user, server, node } = pool;
-      return { labels: { database, user, node: server ?? node ?? "all" }, value: pool[key] };
-    });
+  const labelsOf = ({ database, user, server, node }: PoolId): Labels => ({
+    database,
+    user,
+    node: server ?? node ?? "all",
+  });
   // A client that waits for a slot is not authenticated, so its names must not become labels.
   const shared = poolUsageOf(view, now).filter(({ node }) => node !== undefined);
-  const totals = [...view.times().poolWaits.values()];
+  const byPool = (key: "size" | "pinned" | "waiting"): readonly Sample[] =>
+    shared.map((pool) => ({ labels: labelsOf(pool), value: pool[key] }));
   return [
-    gauge("pgpool_pool_size", "Pool size, without the reserve", byPool(shared, "size")),
-    gauge(
-      "pgpool_pool_pinned_connections",
-      "Connections held by pinned clients",
-      byPool(shared, "pinned"),
-    ),
+    gauge("pgpool_pool_size", "Pool size, without the reserve", byPool("size")),
+    gauge("pgpool_pool_pinned_connections", "Connections held by pinned clients", byPool("pinned")),
     gauge(
       "pgpool_pool_waiting_clients",
       "Clients waiting for a pooled connection",
-      byPool(shared, "waiting"),
+      byPool("waiting"),
     ),
-    counter(
-      "pgpool_pool_waits_total",
-      "Waits for a pooled connection, or for a client slot (node: all)",
-      byPool(totals, "waits"),
-    ),
-    counter(
-      "pgpool_pool_wait_seconds_total",
-      "Time spent waiting for a pooled connection or a client slot",
-      byPool(totals, "waitSeconds"),
-    ),
-    counter(
-      "pgpool_pool_timeouts_total",
-      "Waits that exceeded query_wait_timeout",
-      byPool(totals, "timeouts"),
-    ),
-    counter(
-      "pgpool_pool_rejections_total",
-      "Statements rejected by max_waiting_clients",
-      byPool(totals, "rejections"),
-    ),
-    counter(
-      "pgpool_pool_evictions_total",
-      "Statements canceled in a lock wait on the stall reserve, and repeated later",
-      byPool(totals, "evictions"),
+    ...counterMetrics(
+      poolCounters,
+      [...view.totals().pools.values()].map((pool) => [labelsOf(pool), pool]),
     ),
     gauge(
       "pgpool_clients_pinned",
@@ -305,6 +281,10 @@ function nodeMetrics(view: AdminView): readonly Metric[] {
         value: Number(replayPause !== undefined),
       })),
     ),
+    ...counterMetrics(
+      nodeCounters,
+      nodes.map(({ id }) => [{ node: id }, view.node(id).counters]),
+    ),
     counter(
       "pgpool_routed_statements_total",
       "Statements by server and reason",
@@ -321,28 +301,11 @@ function nodeMetrics(view: AdminView): readonly Metric[] {
 }
 
 function fenceMetrics(view: AdminView): readonly Metric[] {
-  const nodes = view.cluster.nodes
-    .map(({ id }) => ({ id, fence: view.node(id).fence }))
-    .filter(({ fence }) => fence.waits > 0);
-  const byNode = (key: keyof FenceWaitsView, unit = 1): readonly Sample[] =>
-    nodes.map(({ id, fence }) => ({ labels: { node: id }, value: fence[key] / unit }));
-  return [
-    counter(
-      "pgpool_wal_fence_waits_total",
-      "Waits of reads for a standby to replay WAL",
-      byNode("waits"),
-    ),
-    counter(
-      "pgpool_wal_fence_wait_seconds_total",
-      "Time spent waiting for a standby to replay WAL",
-      byNode("waitMs", 1000),
-    ),
-    counter(
-      "pgpool_wal_fence_timeouts_total",
-      "Waits that exceeded wal_fence_timeout or whose WAL position query failed",
-      byNode("timeouts"),
-    ),
-  ];
+  const rows = view.cluster.nodes.map(({ id }) => [{ node: id }, view.node(id).fence] as const);
+  return counterMetrics(
+    fenceCounters,
+    rows.filter(([, { waits }]) => waits > 0),
+  );
 }
 
 function cacheMetrics(view: AdminView): readonly Metric[] {

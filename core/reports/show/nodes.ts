@@ -7,9 +7,10 @@ import { type BackendNode, isLive, roleOf } from "../../base/state.ts";
 import { formatTime } from "../../base/time.ts";
 import type { HealthCheckView } from "../../failover/health/health.ts";
 import { NEVER_CHECKED } from "../../failover/health/health.ts";
+import { type NodeCounts, nodeCounters } from "../view/counters.ts";
 import { routeReasons } from "../view/route_reasons.ts";
-import type { AdminView, NodeCountersView } from "../view/view.ts";
-import { type Column, type Table, tableOf } from "./table.ts";
+import type { AdminView } from "../view/view.ts";
+import { type Column, counterColumns, type Table, tableOf } from "./table.ts";
 
 type NodeRow = { readonly node: BackendNode; readonly view: AdminView };
 
@@ -20,7 +21,7 @@ const configuredNodes = (view: AdminView): readonly NodeRow[] =>
   allNodes(view).filter(({ node }) => node.port !== 0);
 
 const role = ({ node, view }: NodeRow): string => roleOf(view.cluster, node.id);
-const counters = ({ node, view }: NodeRow): NodeCountersView => view.node(node.id).counters;
+const counters = ({ node, view }: NodeRow): NodeCounts => view.node(node.id).counters;
 const since = ({ node }: NodeRow): string => formatTime(node.lastStatusChange);
 
 const identity: readonly Column<NodeRow>[] = [
@@ -69,15 +70,7 @@ function delay(row: NodeRow): string | undefined {
 const statsColumns: readonly Column<NodeRow>[] = [
   ...identity,
   ["role", role],
-  ["select_cnt", (row) => counters(row).select],
-  ["insert_cnt", (row) => counters(row).insert],
-  ["update_cnt", (row) => counters(row).update],
-  ["delete_cnt", (row) => counters(row).delete],
-  ["ddl_cnt", (row) => counters(row).ddl],
-  ["other_cnt", (row) => counters(row).other],
-  ["panic_cnt", (row) => counters(row).panic],
-  ["fatal_cnt", (row) => counters(row).fatal],
-  ["error_cnt", (row) => counters(row).error],
+  ...counterColumns(nodeCounters, counters),
 ];
 
 export const showPoolBackendStats = (view: AdminView): Table =>

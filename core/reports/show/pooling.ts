@@ -3,8 +3,10 @@
  * statement pooling.
  */
 import { formatTime } from "../../base/time.ts";
+import { type PoolCounts, poolCounters } from "../view/counters.ts";
+import { poolCountsOf } from "../view/pool_usage.ts";
 import type { AdminView, PooledClientView, ServerPoolView } from "../view/view.ts";
-import { type Column, type Table, tableOf } from "./table.ts";
+import { type Column, counterColumns, type Table, tableOf } from "./table.ts";
 
 const clientColumns: readonly Column<PooledClientView>[] = [
   ["pool_pid", (client) => client.pid],
@@ -25,7 +27,9 @@ const clientColumns: readonly Column<PooledClientView>[] = [
 export const showPoolClients = (view: AdminView): Table =>
   tableOf(clientColumns, view.pooledClients());
 
-const poolColumns: readonly Column<ServerPoolView>[] = [
+type PoolRow = ServerPoolView & { readonly counts: PoolCounts };
+
+const poolColumns: readonly Column<PoolRow>[] = [
   ["node_id", (pool) => pool.server ?? pool.node],
   ["database", (pool) => pool.database],
   ["username", (pool) => pool.user],
@@ -34,9 +38,11 @@ const poolColumns: readonly Column<ServerPoolView>[] = [
   ["idle", (pool) => pool.idle],
   ["waiting", (pool) => pool.waiting],
   ["longest_wait", (pool) => Math.floor(pool.longestWaitSeconds)],
-  ["query_wait_timeouts", (pool) => pool.timeouts],
-  ["queue_rejections", (pool) => pool.rejections],
+  ...counterColumns(poolCounters, (pool: PoolRow) => pool.counts),
 ];
 
-export const showPoolServerPools = (view: AdminView): Table =>
-  tableOf(poolColumns, view.serverPools());
+export function showPoolServerPools(view: AdminView): Table {
+  const totals = view.totals();
+  const rows = view.serverPools().map((pool) => ({ ...pool, counts: poolCountsOf(totals, pool) }));
+  return tableOf(poolColumns, rows);
+}

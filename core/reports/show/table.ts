@@ -4,6 +4,7 @@ import { type RowField, writeBackend } from "../../wire/backend.ts";
 import { ByteWriter } from "../../wire/bytes.ts";
 import { forClient } from "../../wire/encodings.ts";
 import { encodeText } from "../../wire/text.ts";
+import { type CounterTable, declarationsOf } from "../view/counters.ts";
 
 /** All values are text. NULL (undefined) means that a value is not known. */
 export type Table = {
@@ -105,3 +106,12 @@ const fieldOf = (name: string, columnNumber: number, { typeId, formats }: TextTy
   typeModifier: typeId === 0 ? 0 : -1,
   format: formats[formats.length === 1 ? 0 : columnNumber] === 1 ? 1 : 0,
 });
+
+/** The columns that the counters of `table` declare. */
+export const counterColumns = <Row, Name extends string>(
+  table: CounterTable<Name>,
+  countsOf: (row: Row) => Readonly<Record<Name, number>>,
+): readonly Column<Row>[] =>
+  declarationsOf(table).flatMap(([name, { column }]): Column<Row>[] =>
+    column === undefined ? [] : [[column, (row) => countsOf(row)[name]]],
+  );

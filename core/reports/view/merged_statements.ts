@@ -17,11 +17,13 @@ export function mergeStatements(all: readonly StatementView[]): readonly Stateme
 }
 
 function sumOf(a: StatementView, b: StatementView): StatementView {
+  // Without `...a`, so that a new counter does not compile until it is merged.
+  const { database, user, id, query, isRead, isPreparable, functions } = a;
   const primaryReasons = { ...a.primaryReasons };
   for (const [reason, calls] of primaryCallsOf(b))
     primaryReasons[reason] = (primaryReasons[reason] ?? 0) + calls;
   return {
-    ...a,
+    ...{ database, user, id, query, isRead, isPreparable, functions },
     calls: a.calls + b.calls,
     errors: a.errors + b.errors,
     totalMs: a.totalMs + b.totalMs,

@@ -1,28 +1,36 @@
-/** Merges the admin views of the worker processes. */
+/**
+ * Merges the admin views of the worker processes. No function here spreads one worker's value into
+ * its result, so a new field does not compile until it is merged.
+ */
 
 import type { NodeId } from "../../base/state.ts";
 import { mergeIsolation, type PoolIsolation, totalsOnly } from "../isolation/counts.ts";
+import {
+  databaseCounters,
+  fenceCounters,
+  nodeCounters,
+  poolCounters,
+  processCounters,
+  sumCounts,
+} from "./counters.ts";
 import { mergeHolders } from "./pool_holders.ts";
 import { poolKey } from "./pool_usage.ts";
 import type {
   AdminView,
   ConsoleClientView,
-  DatabaseTraffic,
   Histogram,
   LoginDelaysView,
   LoginDelayView,
-  NodeCountersView,
+  NodeStats,
   NodeView,
   PooledClientView,
   PoolHolder,
   ProcessUsage,
   ProcessView,
   ServerPoolView,
-  TimesView,
+  TotalsView,
   WaitingView,
 } from "./view.ts";
-
-type NodeStats = Pick<NodeView, "counters" | "reasons" | "waits" | "fence">;
 
 /** A serializable snapshot of one worker's view. */
 export type WorkerReport = {
@@ -33,10 +41,9 @@ export type WorkerReport = {
   readonly consoleClients?: readonly ConsoleClientView[];
   readonly serverPools: readonly ServerPoolView[];
   readonly waiting: readonly WaitingView[];
-  readonly times: TimesView;
+  readonly totals: TotalsView;
   readonly isolation: readonly PoolIsolation[];
   readonly holders: readonly PoolHolder[];
-  readonly loginFailures: ReadonlyMap<string, number>;
   readonly loginDelays: LoginDelaysView;
   /** By node id. */
   readonly nodes: readonly NodeStats[];
@@ -45,15 +52,28 @@ export type WorkerReport = {
   readonly servers: readonly { readonly node: NodeId; readonly pid: number }[];
 };
 
+/** The parts of a report that end with the worker. */
+export const noClients = {
+  ...{ slots: [], pooledClients: [], serverPools: [], waiting: [], servers: [], holders: [] },
+  loginDelays: { waitingCount: 0, origins: [] },
+} as const satisfies Partial<WorkerReport>;
+
 /** Extends the local view with the clients of all workers. `reports` includes the local process. */
-export function mergedView(local: AdminView, reports: readonly WorkerReport[]): AdminView {
+export function mergedView(
+  local: AdminView,
+  reports: readonly WorkerReport[],
+): Required<Omit<AdminView, "hiddenCalls">> {
   const all = <T>(of: (report: WorkerReport) => readonly T[]) => reports.flatMap(of);
+  const { config, base, cluster, loadBalanceNode, version, startedAt, now, gate } = local;
+  // The query cache requires a single process, and the workers' statements are fetched separately.
+  const { cache, deleteCached, statements } = local;
   return {
-    ...local,
-    workers: sumOf<ProcessUsage>(reports.map(({ usage }) => usage)),
-    node: (id) => {
-      const node = local.node(id);
-      return { ...node, ...mergeNodeStats(node, id, reports) };
+    ...{ config, base, cluster, loadBalanceNode, version, startedAt, now, gate },
+    ...{ cache, deleteCached, statements },
+    workers: reports.length === 0 ? undefined : usageOf(reports),
+    node: (id): Required<NodeView> => {
+      const { pgStatus, healthCheck, locks } = local.node(id);
+      return { pgStatus, healthCheck, locks, ...mergeNodeStats(id, reports) };
     },
     processes: () =>
       all(({ slots }) => slots)
@@ -63,50 +83,51 @@ export function mergedView(local: AdminView, reports: readonly WorkerReport[]): 
     consoleClients: () => all(({ consoleClients = [] }) => consoleClients),
     serverPools: () => mergePools(all(({ serverPools }) => serverPools)),
     waiting: () => all(({ waiting }) => waiting),
-    times: () => mergeTimes(reports.map(({ times }) => times)),
+    totals: () => mergeTotals(reports.map(({ totals }) => totals)),
     isolation: () => isolationOf(reports),
     holders: () => mergeHolders(all(({ holders }) => holders)),
-    loginFailures: () => mergeLoginFailures(reports),
     loginDelays: () => mergeDelays(reports.map(({ loginDelays }) => loginDelays)),
   };
 }
 
 /** Combines the counters of exited workers into one report. */
 export function exitedWorkersReport(reports: readonly WorkerReport[]): WorkerReport {
-  const usage = sumOf<ProcessUsage>(reports.map((report) => report.usage));
-  const [longest = []] = reports.map(({ nodes }) => nodes).sort((a, b) => b.length - a.length);
+  const length = Math.max(0, ...reports.map(({ nodes }) => nodes.length));
   return {
-    ...{ slots: [], pooledClients: [], serverPools: [], waiting: [], servers: [], holders: [] },
-    times: { ...mergeTimes(reports.map(({ times }) => times)), perSecond: new Map() },
+    ...noClients,
+    totals: { ...mergeTotals(reports.map(({ totals }) => totals)), perSecond: new Map() },
     isolation: isolationOf(reports).map(totalsOnly),
-    loginFailures: mergeLoginFailures(reports),
-    loginDelays: {
-      delayedCount: reports.reduce((sum, { loginDelays }) => sum + loginDelays.delayedCount, 0),
-      ...{ waitingCount: 0, origins: [] },
-    },
-    nodes: longest.map((local, id) => mergeNodeStats(local, id, reports)),
-    usage: { cpuSeconds: usage?.cpuSeconds ?? 0, residentBytes: 0 },
+    nodes: Array.from({ length }, (_, id) => mergeNodeStats(id, reports)),
+    usage: { ...usageOf(reports), residentBytes: 0 },
   };
 }
 
-function mergeNodeStats(local: NodeStats, id: number, reports: readonly WorkerReport[]): NodeStats {
+const sumBy = <T>(all: readonly T[], numberOf: (each: T) => number): number =>
+  all.reduce((sum, each) => sum + numberOf(each), 0);
+
+const usageOf = (reports: readonly WorkerReport[]): ProcessUsage => ({
+  cpuSeconds: sumBy(reports, ({ usage }) => usage.cpuSeconds),
+  residentBytes: sumBy(reports, ({ usage }) => usage.residentBytes),
+});
+
+function mergeNodeStats(id: number, reports: readonly WorkerReport[]): NodeStats {
   const parts = reports.flatMap(({ nodes }) => nodes[id] ?? []);
   return {
-    counters: sumOf<NodeCountersView>(parts.map(({ counters }) => counters)) ?? local.counters,
+    counters: sumCounts(
+      nodeCounters,
+      parts.map(({ counters }) => counters),
+    ),
     reasons: sumByIndex(parts.map(({ reasons }) => reasons)),
     waits: sumByIndex(parts.map(({ waits }) => waits)),
-    fence: sumOf(parts.map(({ fence }) => fence)) ?? local.fence,
+    fence: sumCounts(
+      fenceCounters,
+      parts.map(({ fence }) => fence),
+    ),
   };
 }
 
 const isolationOf = (reports: readonly WorkerReport[]): readonly PoolIsolation[] =>
   mergeIsolation(reports.flatMap(({ isolation }) => isolation));
-
-const mergeLoginFailures = (reports: readonly WorkerReport[]): ReadonlyMap<string, number> =>
-  mergeMaps(
-    reports.map(({ loginFailures }) => loginFailures),
-    (a, b) => a + b,
-  );
 
 type Numbers = { readonly [index: number]: number };
 
@@ -118,15 +139,6 @@ function sumByIndex(lists: readonly Numbers[]): Numbers {
     }
   }
   return sums;
-}
-
-/** Adds up the numbers of each property. Undefined for an empty list. */
-function sumOf<T extends { readonly [K in keyof T]: number }>(parts: readonly T[]): T | undefined {
-  return parts.reduce<T | undefined>((sum, part) => {
-    if (sum === undefined) return part;
-    const names = Object.keys(part) as (keyof T)[];
-    return Object.fromEntries(names.map((name) => [name, sum[name] + part[name]])) as T;
-  }, undefined);
 }
 
 function mergeMaps<V>(
@@ -149,8 +161,8 @@ function mergePools(pools: readonly ServerPoolView[]): readonly ServerPoolView[]
   return [...mergeMaps(named, mergePool).values()];
 }
 
-const mergePool = (a: ServerPoolView, b: ServerPoolView): ServerPoolView => ({
-  ...a,
+const mergePool = (a: ServerPoolView, b: ServerPoolView): Required<ServerPoolView> => ({
+  ...{ server: a.server, node: a.node, database: a.database, user: a.user, size: a.size },
   clients: a.clients + b.clients,
   inUse: a.inUse + b.inUse,
   pinned: a.pinned + b.pinned,
@@ -159,37 +171,39 @@ const mergePool = (a: ServerPoolView, b: ServerPoolView): ServerPoolView => ({
   waiting: a.waiting + b.waiting,
   waitingInternal: (a.waitingInternal ?? 0) + (b.waitingInternal ?? 0),
   longestWaitSeconds: Math.max(a.longestWaitSeconds, b.longestWaitSeconds),
-  timeouts: a.timeouts + b.timeouts,
-  rejections: a.rejections + b.rejections,
   connections: [...a.connections, ...b.connections],
 });
 
-const mergeTimes = (all: readonly TimesView[]): TimesView => ({
+const mergeTotals = (all: readonly TotalsView[]): TotalsView => ({
+  process: sumCounts(
+    processCounters,
+    all.map(({ process }) => process),
+  ),
+  loginFailures: mergeMaps(
+    all.map(({ loginFailures }) => loginFailures),
+    (a, b) => a + b,
+  ),
   requests: mergeHistograms(all.map(({ requests }) => requests)),
   overhead: mergeHistograms(all.map(({ overhead }) => overhead)),
   waits: mergeHistograms(all.map(({ waits }) => waits)),
-  poolWaits: mergeMaps(
-    all.map(({ poolWaits }) => poolWaits),
-    (a, b) => ({
-      ...a,
-      waits: a.waits + b.waits,
-      waitSeconds: a.waitSeconds + b.waitSeconds,
-      timeouts: a.timeouts + b.timeouts,
-      rejections: a.rejections + b.rejections,
-      evictions: a.evictions + b.evictions,
+  pools: mergeMaps(
+    all.map(({ pools }) => pools),
+    ({ server, node, database, user, ...a }, b) => ({
+      ...{ server, node, database, user },
+      ...sumCounts(poolCounters, [a, b]),
     }),
   ),
   databases: mergeTraffic(all.map(({ databases }) => databases)),
   perSecond: mergeTraffic(all.map(({ perSecond }) => perSecond)),
 });
 
-const mergeTraffic = (maps: readonly TimesView["databases"][]): TimesView["databases"] =>
-  mergeMaps(maps, (a, b) => sumOf<DatabaseTraffic>([a, b]) ?? a);
+const mergeTraffic = (maps: readonly TotalsView["databases"][]): TotalsView["databases"] =>
+  mergeMaps(maps, (a, b) => sumCounts(databaseCounters, [a, b]));
 
 const mergeHistograms = (all: readonly Histogram[]): Histogram => ({
   bounds: all[0]?.bounds ?? [],
   counts: sumByIndex(all.map(({ counts }) => counts)),
-  sum: all.reduce((total, { sum }) => total + sum, 0),
+  sum: sumBy(all, ({ sum }) => sum),
 });
 
 /** Each worker sees all failed logins, but only its own waiting clients. */
@@ -201,8 +215,7 @@ function mergeDelays(all: readonly LoginDelaysView[]): LoginDelaysView {
     return { ...(a.count < b.count ? b : a), waiting: a.waiting + b.waiting };
   };
   return {
-    delayedCount: all.reduce((sum, { delayedCount }) => sum + delayedCount, 0),
-    waitingCount: all.reduce((sum, { waitingCount }) => sum + waitingCount, 0),
+    waitingCount: sumBy(all, ({ waitingCount }) => waitingCount),
     origins: [...mergeMaps(origins, later).values()],
   };
 }

@@ -1,8 +1,9 @@
 /** Summarizes pool usage and pinned clients across pool modes. */
 
-import type { AdminView, PoolId, PoolWaits } from "./view.ts";
+import { type PoolCounts, poolCounters, zeroCounts } from "./counters.ts";
+import type { AdminView, PoolId, PoolTotals, TotalsView } from "./view.ts";
 
-export type PoolUsage = PoolWaits & {
+export type PoolUsage = PoolTotals & {
   /** Excludes the reserve. For client slots it is num_init_children, which all pools share. */
   readonly size: number;
   /** Includes pinned connections. */
@@ -13,21 +14,24 @@ export type PoolUsage = PoolWaits & {
   readonly longestWaitSeconds: number;
 };
 
-export const noWaits = { waits: 0, waitSeconds: 0, timeouts: 0, rejections: 0, evictions: 0 };
-
 export const poolKey = ({ server, node, database, user }: PoolId): string =>
   JSON.stringify([server, node, database, user]);
 
+const noCounts = zeroCounts(poolCounters);
+
+export const poolCountsOf = ({ pools }: TotalsView, id: PoolId): PoolCounts =>
+  pools.get(poolKey(id)) ?? noCounts;
+
 /** The pools that exist now, the busiest first. Omits unused ones. */
 export function poolUsageOf(view: AdminView, now: number): readonly PoolUsage[] {
-  const { poolWaits } = view.times();
+  const totals = view.totals();
   const rows = new Map<string, { -readonly [K in keyof PoolUsage]: PoolUsage[K] }>();
   const rowOf = (id: PoolId, size: number) => {
     const key = poolKey(id);
     const row = rows.get(key) ?? {
       ...{ server: id.server, node: id.node, database: id.database, user: id.user, size },
       ...{ inUse: 0, idle: 0, pinned: 0, waiting: 0, longestWaitSeconds: 0 },
-      ...(poolWaits.get(key) ?? noWaits),
+      ...poolCountsOf(totals, id),
     };
     rows.set(key, row);
     return row;

@@ -20,12 +20,13 @@ import {
 import { isolationReasons } from "../isolation/reasons.ts";
 import { lockRowsOf } from "../show/locks.ts";
 import { connectionsOf, waitersOf } from "./clients.ts";
+import type { DatabaseTraffic } from "./counters.ts";
 import type { ClusterEvent } from "./events.ts";
 import { withShares } from "./pool_holders.ts";
 import { pinsOf, poolKey, poolUsageOf } from "./pool_usage.ts";
 import { readRoutesOf } from "./read_routes.ts";
 import type { NodeSummary, PoolSummary, StatusSummary } from "./summary_schema.ts";
-import type { AdminView, DatabaseTraffic, Histogram, PoolHolder, PoolId } from "./view.ts";
+import type { AdminView, Histogram, PoolHolder, PoolId } from "./view.ts";
 
 /** `rowsMax` limits the lists of holders and of causes of isolation work. */
 export function summarize(
@@ -39,7 +40,7 @@ export function summarize(
   const view = { ...current, processes: () => processes, pooledClients: () => pooled };
   const { cluster, gate } = view;
   const named = [...new Set(gate.named)];
-  const times = view.times();
+  const times = view.totals();
   const all = [...times.databases.values()];
   const sum = (what: keyof DatabaseTraffic) => all.reduce((total, each) => total + each[what], 0);
   const cache = view.cache();
@@ -101,7 +102,7 @@ const poolIdJson = (pool: PoolId) => ({
 });
 
 function poolsOf(view: AdminView, now: number): readonly PoolSummary[] {
-  const { databases } = view.times();
+  const { databases } = view.totals();
   const ownerOf = ({ database, user }: PoolId) => poolKey({ database, user });
   const pinned = Map.groupBy(
     view.pooledClients().filter(({ pinReason }) => pinReason !== undefined),

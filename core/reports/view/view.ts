@@ -9,6 +9,13 @@ import type { Config } from "../../config/schema.ts";
 import type { LockReport } from "../../failover/diagnosis/lock_chains.ts";
 import type { HealthCheckView } from "../../failover/health/health.ts";
 import type { PoolIsolation } from "../isolation/counts.ts";
+import type {
+  DatabaseTraffic,
+  FenceCounts,
+  NodeCounts,
+  PoolCounts,
+  ProcessCounts,
+} from "./counters.ts";
 import type { HolderTime } from "./holder.ts";
 import type { RouteReason } from "./route_reasons.ts";
 
@@ -36,7 +43,7 @@ export type AdminView = {
   readonly cache: () => CacheView | undefined;
   /** Waiting clients, except for statements in the queue of a shared pool. */
   readonly waiting: () => readonly WaitingView[];
-  readonly times: () => TimesView;
+  readonly totals: () => TotalsView;
   /** Includes pools that have been removed. */
   readonly isolation: () => readonly PoolIsolation[];
   /** The longest connection time first. */
@@ -45,8 +52,6 @@ export type AdminView = {
   readonly statements: () => readonly StatementView[];
   /** Calls of the statements that the session's user may not see. */
   readonly hiddenCalls?: () => number;
-  /** Failed logins since startup, by SQLSTATE. */
-  readonly loginFailures: () => ReadonlyMap<string, number>;
   /** Login throttling state. */
   readonly loginDelays: () => LoginDelaysView;
   /** Resource usage of the workers; undefined without workers. */
@@ -109,8 +114,6 @@ export type WaitingView = {
 };
 
 export type LoginDelaysView = {
-  /** Logins delayed since startup. */
-  readonly delayedCount: number;
   readonly waitingCount: number;
   readonly origins: readonly LoginDelayView[];
 };
@@ -139,7 +142,10 @@ export type Histogram = {
 };
 
 /** Cumulative since startup. */
-export type TimesView = {
+export type TotalsView = {
+  readonly process: ProcessCounts;
+  /** Failed logins by SQLSTATE. */
+  readonly loginFailures: ReadonlyMap<string, number>;
   /** Latency from request to response. */
   readonly requests: Histogram;
   /** The part of that latency spent in pgpool. */
@@ -147,7 +153,7 @@ export type TimesView = {
   /** Time spent waiting for a client slot or a pooled connection. */
   readonly waits: Histogram;
   /** By `poolKey`. Includes pools that have been removed. */
-  readonly poolWaits: ReadonlyMap<string, PoolWaits>;
+  readonly pools: ReadonlyMap<string, PoolTotals>;
   readonly databases: ReadonlyMap<string, DatabaseTraffic>;
   /** Rates over the last full minute, or since startup if that is shorter. */
   readonly perSecond: ReadonlyMap<string, DatabaseTraffic>;
@@ -164,30 +170,7 @@ export type PoolId = {
 
 export type PoolHolder = PoolId & HolderTime;
 
-/** The waits that have ended, with or without a connection. */
-export type PoolWaits = PoolId & {
-  readonly waits: number;
-  readonly waitSeconds: number;
-  /** Waits that hit query_wait_timeout. */
-  readonly timeouts: number;
-  /** Statements that max_waiting_clients rejected. */
-  readonly rejections: number;
-  /** Lock waits that pgpool canceled on the stall reserve, to repeat their statements later. */
-  readonly evictions: number;
-};
-
-/** `received` is bytes from clients, `sent` is bytes from servers. */
-export type DatabaseTraffic = {
-  readonly queries: number;
-  readonly transactions: number;
-  readonly received: number;
-  readonly sent: number;
-  readonly queryMs: number;
-  readonly transactionMs: number;
-  readonly waitMs: number;
-  /** How often a client acquired a server connection. */
-  readonly assignments: number;
-};
+export type PoolTotals = PoolId & PoolCounts;
 
 /** Totals of one normalized statement, user and database. */
 export type StatementView = {
@@ -222,33 +205,16 @@ export type StatementView = {
 };
 
 /** Totals over all sessions since startup. */
-export type NodeCountersView = {
-  readonly select: number;
-  readonly insert: number;
-  readonly update: number;
-  readonly delete: number;
-  readonly ddl: number;
-  readonly other: number;
-  readonly panic: number;
-  readonly fatal: number;
-  readonly error: number;
-};
-
-/** Finished waits for a standby to pass the WAL fence, since startup. */
-export type FenceWaitsView = {
-  readonly waits: number;
-  /** The waits that did not pass, including those whose position query failed. */
-  readonly timeouts: number;
-  readonly waitMs: number;
-};
-
-export type NodeView = {
-  readonly counters: NodeCountersView;
+export type NodeStats = {
+  readonly counters: NodeCounts;
   /** Statements routed to the node since startup, indexed like `routeReasons`. */
   readonly reasons: { readonly [index: number]: number };
   /** Milliseconds they waited for internal queries, such as catalog lookups. Same indexing. */
   readonly waits: { readonly [index: number]: number };
-  readonly fence: FenceWaitsView;
+  readonly fence: FenceCounts;
+};
+
+export type NodeView = NodeStats & {
   /** Health check status; unknown if checks are disabled. */
   readonly pgStatus: "up" | "down" | "unknown";
   /** Undefined while the node is not checked. */
@@ -394,10 +360,6 @@ export type ServerPoolView = {
   /** Connections that are logging in. */
   readonly connecting?: number;
   readonly connections: readonly ServerConnectionView[];
-  /** Statements that hit query_wait_timeout since the pool was created. */
-  readonly timeouts: number;
-  /** Statements that max_waiting_clients rejected. */
-  readonly rejections: number;
 };
 
 export type CacheView = {

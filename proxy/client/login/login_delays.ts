@@ -15,6 +15,7 @@ import type { Clock, Log } from "../../../core/base/ports.ts";
 import { clampDelay } from "../../../core/base/timer.ts";
 import type { Config } from "../../../core/config/schema.ts";
 import type { LoginDelaysView } from "../../../core/reports/view/view.ts";
+import type { Meters } from "../../stats/meters.ts";
 import type { PeerAddress } from "../../transport/conn.ts";
 import type { OtherEngines } from "../signals/other_engines.ts";
 
@@ -22,6 +23,7 @@ type LoginDelaysDeps = {
   readonly config: Pick<Config, "login_delay_after" | "login_delay_max">;
   /** Monotonic. */
   readonly steadyClock: Clock;
+  readonly meters: Pick<Meters, "process">;
   /** Notified of login results. */
   readonly others?: Pick<OtherEngines, "loginEnded"> | undefined;
 };
@@ -47,8 +49,6 @@ export class LoginDelays {
   /** The functions that wake the waiting clients, by user and address. */
   readonly #waiting = new Map<LoginFailures, Set<() => void>>();
   waitingCount = 0;
-  /** Total delayed logins since startup. */
-  delayedCount = 0;
 
   constructor(deps: LoginDelaysDeps) {
     this.#deps = deps;
@@ -87,7 +87,7 @@ export class LoginDelays {
     if (signal.aborted) abort();
     others.add(resume);
     this.waitingCount++;
-    this.delayedCount++;
+    this.#deps.meters.process.loginDelays++;
     const end = await promise;
     clearTimeout(timer);
     signal.removeEventListener("abort", abort);
@@ -154,6 +154,6 @@ export class LoginDelays {
         ? []
         : [{ user, address, count, sinceMs: now - lastAt, delayMs, waiting }];
     });
-    return { delayedCount: this.delayedCount, waitingCount: this.waitingCount, origins };
+    return { waitingCount: this.waitingCount, origins };
   }
 }

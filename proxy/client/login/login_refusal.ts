@@ -32,7 +32,7 @@ export function rejectClient(
   }
   logError(log, withSettingNames(error, engine.config), from);
   engine.auth.login.serverPasswords?.invalidate(startup?.user);
-  engine.counters.refused(sqlstateOf(error));
+  engine.meters.countLoginFailure(sqlstateOf(error));
   conn.handler = noopHandler;
   if (!(error instanceof ForeignPacket))
     conn.send(errorResponseFor(error, engine, { conn, startup }));

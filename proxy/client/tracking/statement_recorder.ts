@@ -115,7 +115,7 @@ export class StatementRecorder implements StatementEvents {
     leases?.state.recordStatement(id, label, sql, analysis);
     if (label === "" || label === "Execute") {
       const { counters } = this.#engine;
-      counters.statement(id, analysis.counter);
+      counters.increment(id, analysis.counter);
       counters.routed(id, why);
       this.#client.monitors.tracker?.onSent(id, sql, analysis, why);
       const waited = this.waits.take();
@@ -185,7 +185,7 @@ export class StatementRecorder implements StatementEvents {
   onError({ id, queue }: NodeLink, frame: Uint8Array, isQuery: boolean): void {
     const { log } = this.#client;
     const { severity, message } = parseError(frame);
-    if (severity === "error") this.#engine.counters.failure(id, severity);
+    if (severity === "error") this.#engine.counters.increment(id, severity);
     const sent = this.#last[id] ?? "";
     const node = `DB node id: ${id}`;
     const messageField = `message: "${redactServerMessage(message, sent)}"`;
@@ -218,7 +218,7 @@ export class StatementRecorder implements StatementEvents {
   }
 
   onFatal({ id }: NodeLink, frame: Uint8Array): void {
-    this.#engine.counters.failure(id, parseError(frame).severity);
+    this.#engine.counters.increment(id, parseError(frame).severity);
   }
 
   /** Logs the reset queries sent to a node. */

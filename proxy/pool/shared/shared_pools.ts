@@ -146,8 +146,6 @@ export class SharedPools {
       waiting: pool.waiters.count - pool.waiters.backgroundCount,
       waitingInternal: pool.waiters.internalCount - pool.waiters.backgroundCount,
       longestWaitSeconds: Math.floor(now - (pool.waiters.since ?? now)) / 1000,
-      timeouts: pool.waitFailures.timeouts,
-      rejections: pool.waitFailures.rejections,
       connections: [...pool.connections].map((connection, at) => {
         const { backend, openedAt, idleSince, isOutdated, state } = connection;
         return {

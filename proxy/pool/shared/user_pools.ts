@@ -27,7 +27,7 @@ import { checkIdle } from "../../server/idle_check.ts";
 import { IdentityReplaced, type ReplacedObject, type Role } from "../../server/login_identity.ts";
 import { isDenied, isTooManyConnections } from "../../server/login_refused.ts";
 import { noSettings, type SessionSettings } from "../../server/session_settings.ts";
-import type { Meters } from "../../stats/meter.ts";
+import type { Meters } from "../../stats/meters.ts";
 import { isSameAccess, type LoginInfo, UNVERIFIABLE_TTL_MS } from "../access_validator.ts";
 import type { Gate } from "../gate.ts";
 import { BlockDefaultsCache } from "./block_defaults.ts";
@@ -260,7 +260,7 @@ export class UserPools {
           catalog: deps.engine.relcache.catalogOf(this.database),
           log: deps.log,
           withConnection: (work) => this.runCheck(node, work),
-          countEviction: () => meters.countEviction(id),
+          countEviction: () => meters.ofPool(id).evictions++,
           poolName: `user "${this.user}", database "${this.name}"`,
         }),
       });

@@ -1,6 +1,7 @@
 /** A view of two streaming nodes and two client slots, which tests can change. */
 
 import { type BackendNode, type ClusterState, nodeId } from "../../../core/base/state.ts";
+import { nodeCounters, processCounters, zeroCounts } from "../../../core/reports/view/counters.ts";
 import { REASON_INDEX } from "../../../core/reports/view/route_reasons.ts";
 import type { AdminView, PoolView, ProcessView } from "../../../core/reports/view/view.ts";
 import { load } from "../config/files.ts";
@@ -104,14 +105,13 @@ export const view: AdminView = {
   startedAt: AT,
   node: (id) => ({
     counters: {
+      ...zeroCounts(nodeCounters),
       select: 71 + id,
       insert: 9,
       update: 1,
       delete: 5,
       ddl: 34,
       other: 495,
-      panic: 0,
-      fatal: 0,
       error: 13,
     },
     reasons: { [REASON_INDEX.load_balanced]: 70 + id, [REASON_INDEX.write]: id === 0 ? 15 : 0 },
@@ -126,20 +126,21 @@ export const view: AdminView = {
   serverPools: () => [],
   cache: () => undefined,
   waiting: () => [],
-  times: () => ({
+  totals: () => ({
+    process: zeroCounts(processCounters),
+    loginFailures: new Map(),
     requests: never,
     overhead: never,
     waits: never,
     databases: new Map(),
-    poolWaits: new Map(),
+    pools: new Map(),
     perSecond: new Map(),
   }),
   gate: { isPaused: () => false, isDisabled: () => false, named: [] },
-  loginFailures: () => new Map(),
   isolation: () => [],
   holders: () => [],
   statements: () => [],
   now: () => 0,
-  loginDelays: () => ({ delayedCount: 0, waitingCount: 0, origins: [] }),
+  loginDelays: () => ({ waitingCount: 0, origins: [] }),
   deleteCached: () => false,
 };

@@ -10,21 +10,23 @@ import { Counters } from "../../../proxy/stats/counters.ts";
 test("statements are counted by node and reason, in an array that is allocated once", () => {
   const counters = new Counters();
   counters.routed(nodeId(1), "load_balanced");
-  const before = counters.reasonsOf(nodeId(1));
+  const before = counters.statsOf(nodeId(1)).reasons;
   for (let i = 0; i < 1000; i++) counters.routed(nodeId(1), "load_balanced");
   counters.routed(nodeId(1), "write");
-  expect(counters.reasonsOf(nodeId(1))).toBe(before);
+  expect(counters.statsOf(nodeId(1)).reasons).toBe(before);
   expect(before[REASON_INDEX.load_balanced]).toBe(1001);
   expect(before[REASON_INDEX.write]).toBe(1);
-  expect(counters.reasonsOf(nodeId(0)).every((count) => count === 0)).toBe(true);
+  expect(Object.values(counters.statsOf(nodeId(0)).reasons).every((count) => count === 0)).toBe(
+    true,
+  );
 });
 
 test("wait time is summed by node and reason", () => {
   const counters = new Counters();
   counters.waited(nodeId(1), "load_balanced", 1.5);
   counters.waited(nodeId(1), "load_balanced", 2);
-  expect(counters.waitsOf(nodeId(1))[REASON_INDEX.load_balanced]).toBe(3.5);
-  expect(counters.waitsOf(nodeId(0)).every((ms) => ms === 0)).toBe(true);
+  expect(counters.statsOf(nodeId(1)).waits[REASON_INDEX.load_balanced]).toBe(3.5);
+  expect(Object.values(counters.statsOf(nodeId(0)).waits).every((ms) => ms === 0)).toBe(true);
 });
 
 test("every reason has a unique index and a description", () => {

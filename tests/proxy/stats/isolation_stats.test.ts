@@ -2,7 +2,7 @@ import { expect, test } from "bun:test";
 import { type PoolIsolation, totalsOf } from "../../../core/reports/isolation/counts.ts";
 import { add, TRAFFIC } from "../../../proxy/stats/counter_arrays.ts";
 import { SOURCES_MAX, TEXT_LENGTH_MAX } from "../../../proxy/stats/isolation_stats.ts";
-import { Meters, UNUSED_MAX } from "../../../proxy/stats/meter.ts";
+import { Meters, UNUSED_MAX } from "../../../proxy/stats/meters.ts";
 
 const app = { database: "shop", user: "app" };
 

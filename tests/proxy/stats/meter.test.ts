@@ -1,6 +1,7 @@
 import { expect, test } from "bun:test";
 import type { NodeLink } from "../../../proxy/session/protocol/pending_response.ts";
-import { Meter, Meters, UNUSED_MAX } from "../../../proxy/stats/meter.ts";
+import { Meter } from "../../../proxy/stats/meter.ts";
+import { Meters, UNUSED_MAX } from "../../../proxy/stats/meters.ts";
 import { execute, flush, parse, sync } from "../../cluster/harness/messages.ts";
 
 const link = {} as NodeLink;
@@ -32,7 +33,7 @@ function fixture() {
     };
     meter.fromNode(link, new Uint8Array(10));
   };
-  return { meters, meter, session, response, traffic: () => meters.databases.get("app") };
+  return { meters, meter, session, response, traffic: () => meters.totals().databases.get("app") };
 }
 
 test("a request is timed until its response, with pgpool's share separate", () => {
@@ -40,8 +41,8 @@ test("a request is timed until its response, with pgpool's share separate", () =
   meter.fromClient(query);
   response(97);
   expect(traffic()).toMatchObject({ received: 5, sent: 10, transactions: 1, queryMs: 100 });
-  expect(meters.requests.sum).toBeCloseTo(0.1);
-  expect(meters.overhead.sum).toBeCloseTo(0.003);
+  expect(meters.totals().requests.sum).toBeCloseTo(0.1);
+  expect(meters.totals().overhead.sum).toBeCloseTo(0.003);
 });
 
 test("a transaction lasts from its first request to its last response", () => {
@@ -114,7 +115,9 @@ test.each(["..", "X."])("a message whose rest %p comes later is one request", (r
   meter.fromClient(Buffer.from(rest));
   response(7);
   expect(traffic()).toMatchObject({ transactions: 1, queryMs: 10 });
-  expect(meters.requests.counts.reduce((sum, count) => sum + count)).toBe(1);
+  expect(Object.values(meters.totals().requests.counts).reduce((sum, count) => sum + count)).toBe(
+    1,
+  );
 });
 
 test("statistics of pools without clients are bounded, and totals do not decrease", () => {
@@ -125,10 +128,10 @@ test("statistics of pools without clients are bounded, and totals do not decreas
   for (let n = 0; n < UNUSED_MAX + 10; n++)
     meters.waitCounterOf({ database: `test_${n}`, user: "ci" })(1);
   for (let second = 0; second < 60; second++) meters.tick([app]);
-  expect(meters.poolWaits.size).toBe(UNUSED_MAX + 1);
-  expect([...meters.poolWaits.values()].at(-1)).toMatchObject(app);
+  expect(meters.totals().pools.size).toBe(UNUSED_MAX + 1);
+  expect([...meters.totals().pools.values()].at(-1)).toMatchObject(app);
   expect(meters.of("app")).toBe(traffic);
-  expect(meters.databases.has("test_9")).toBe(false);
-  expect(meters.databases.has("test_10")).toBe(true);
-  expect(meters.databases.get("(evicted)")?.waitMs).toBe(10);
+  expect(meters.totals().databases.has("test_9")).toBe(false);
+  expect(meters.totals().databases.has("test_10")).toBe(true);
+  expect(meters.totals().databases.get("(evicted)")?.waitMs).toBe(10);
 });

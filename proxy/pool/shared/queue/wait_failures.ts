@@ -1,6 +1,5 @@
-/** Fails the waiters that get no connection, and counts them. */
+/** Fails the waiters that get no connection. */
 import { BackendUnavailable } from "../../../../core/base/errors.ts";
-import type { WaitFailure } from "../../../stats/meter.ts";
 import type { Borrower } from "../borrower.ts";
 import type { PoolCaps, PoolLimits } from "../pool_limits.ts";
 import type { StallReserve } from "../stalls/stall_reserve.ts";
@@ -18,10 +17,6 @@ type FailureDeps = {
 
 export class WaitFailures {
   readonly #deps: FailureDeps;
-  /** Number of query_wait_timeout errors since startup. */
-  timeouts = 0;
-  /** Number of max_waiting_clients errors since startup. */
-  rejections = 0;
 
   constructor(deps: FailureDeps) {
     this.#deps = deps;
@@ -50,7 +45,7 @@ export class WaitFailures {
     const allowed = waiters.queue.isReturning(borrower) ? maxWaiting + waiters.internalCount : 0;
     if (waiters.queue.leading(allowed).includes(borrower)) return;
     if (borrower.canReject?.() !== true || !waiters.queue.has(borrower)) return;
-    this.#remove(borrower, this.#deps.clock(), "rejections");
+    waiters.remove(borrower, this.#deps.clock(), "rejections");
     borrower.refused(queueFull);
   }
 
@@ -61,7 +56,7 @@ export class WaitFailures {
     if (limits.waitMs <= 0 || !hasExpired(queue.since)) return;
     for (const borrower of queue.all()) {
       if (!hasExpired(queue.sinceOf(borrower))) continue;
-      this.#remove(borrower, now, "timeouts");
+      this.#deps.waiters.remove(borrower, now, "timeouts");
       borrower.refused(this.#timeoutError(limits));
     }
   }
@@ -70,11 +65,6 @@ export class WaitFailures {
     const { connections, caps, stalls } = this.#deps;
     if (connections.size < limits.size) return acquireTimeout(limits, caps.reachedLimit());
     return stalls.isActive ? stallTimeout(limits) : acquireTimeout(limits, undefined);
-  }
-
-  #remove(borrower: Borrower, now: number, failure: WaitFailure): void {
-    this.#deps.waiters.remove(borrower, now, failure);
-    if (!borrower.isBackground) this[failure]++;
   }
 
   /** No connection could be opened. */

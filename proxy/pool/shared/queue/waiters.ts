@@ -1,6 +1,6 @@
 /** The borrowers that wait for a pool's connections, and the order in which they are served. */
 import type { Clock } from "../../../../core/base/ports.ts";
-import type { WaitFailure } from "../../../stats/meter.ts";
+import type { WaitFailure } from "../../../stats/meters.ts";
 import type { Borrower } from "../borrower.ts";
 import type { ServerConnection } from "../connections/server_connection.ts";
 import { OverloadPolicy } from "./overload_policy.ts";

@@ -14,8 +14,6 @@ test("shared connections take none of the slots that SHOW LISTS counts as free",
       pinned: 0,
       waiting: 0,
       longestWaitSeconds: 0,
-      timeouts: 0,
-      rejections: 0,
       connections,
     },
   };
@@ -44,10 +42,10 @@ test("avg_wait_time is per second, or per assignment with PgBouncer's columns", 
     transactionMs: 0,
   };
   const databases = new Map([["app", { ...traffic, waitMs: 8, assignments: 4 }]]);
-  const times = () => ({ ...view.times(), databases, perSecond: databases });
+  const totals = () => ({ ...view.totals(), databases, perSecond: databases });
   const config = { ...view.config, console_columns: "pgbouncer" } as const;
-  expect(show("stats", { times })).toMatchObject([{ avg_wait_time: "8000" }]);
-  expect(show("stats", { times, config })).toMatchObject([{ avg_wait_time: "2000" }]);
+  expect(show("stats", { totals })).toMatchObject([{ avg_wait_time: "8000" }]);
+  expect(show("stats", { totals, config })).toMatchObject([{ avg_wait_time: "2000" }]);
 });
 
 test("a waiting login has its address and application name", () => {

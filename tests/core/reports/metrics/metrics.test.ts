@@ -53,8 +53,8 @@ test("reports waiting clients and the longest wait", () => {
 
 test("histogram buckets are cumulative", () => {
   const requests = { bounds: [0.1, 1], counts: [5, 2, 1], sum: 9 };
-  const times = () => ({ ...view.times(), requests });
-  const samples = metric("pgpool_request_seconds", { ...view, times }) ?? [];
+  const totals = () => ({ ...view.totals(), requests });
+  const samples = metric("pgpool_request_seconds", { ...view, totals }) ?? [];
   expect(samples.map(({ labels: { le }, value, suffix }) => [suffix, le, value])).toEqual([
     ["_bucket", 0.1, 5],
     ["_bucket", 1, 7],

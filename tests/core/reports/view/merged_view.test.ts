@@ -1,11 +1,21 @@
 import { expect, test } from "bun:test";
 import { nodeId } from "../../../../core/base/state.ts";
+import { showPoolServerPools } from "../../../../core/reports/show/pooling.ts";
+import {
+  type CounterTable,
+  databaseCounters,
+  fenceCounters,
+  mapCounters,
+  nodeCounters,
+  poolCounters,
+  processCounters,
+} from "../../../../core/reports/view/counters.ts";
 import {
   exitedWorkersReport,
   mergedView,
   type WorkerReport,
 } from "../../../../core/reports/view/merged_view.ts";
-import { noWaits } from "../../../../core/reports/view/pool_usage.ts";
+import { poolKey } from "../../../../core/reports/view/pool_usage.ts";
 import type { ServerPoolView } from "../../../../core/reports/view/view.ts";
 import { busy, view, waiting } from "../views.ts";
 
@@ -22,7 +32,7 @@ const traffic = {
 const times = { bounds: [1, 2], counts: new Float64Array([1, 0, 2]), sum: 3 };
 const shared: ServerPoolView = {
   ...{ node: nodeId(0), database: "app", user: "ann", clients: 3, inUse: 1, idle: 2, waiting: 0 },
-  ...{ size: 20, pinned: 0, longestWaitSeconds: 4, connections: [], timeouts: 1, rejections: 0 },
+  ...{ size: 20, pinned: 0, longestWaitSeconds: 4, connections: [] },
 };
 
 const report = (change: Partial<WorkerReport>): WorkerReport => ({
@@ -30,13 +40,14 @@ const report = (change: Partial<WorkerReport>): WorkerReport => ({
   pooledClients: [],
   serverPools: [shared],
   waiting: [],
-  times: {
+  totals: {
+    process: view.totals().process,
+    loginFailures: new Map([["28P01", 1]]),
     ...{ requests: times, overhead: times, waits: times },
-    ...{ databases: new Map([["app", traffic]]), poolWaits: new Map(), perSecond: new Map() },
+    ...{ databases: new Map([["app", traffic]]), pools: new Map(), perSecond: new Map() },
   },
-  loginFailures: new Map([["28P01", 1]]),
   loginDelays: {
-    ...{ delayedCount: 1, waitingCount: 1 },
+    ...{ waitingCount: 1 },
     origins: [{ user: "ann", address: "::1", count: 5, sinceMs: 0, delayMs: 9, waiting: 1 }],
   },
   nodes: [view.node(nodeId(0)), view.node(nodeId(1))],
@@ -50,7 +61,10 @@ const report = (change: Partial<WorkerReport>): WorkerReport => ({
 test("the clients of several workers are shown as those of one pgpool", () => {
   const joined = mergedView(view, [
     report({ slots: [{ index: 1, process: busy }] }),
-    report({ slots: [{ index: 0, process: waiting }], loginFailures: new Map([["28P01", 2]]) }),
+    report({
+      slots: [{ index: 0, process: waiting }],
+      totals: { ...report({}).totals, loginFailures: new Map([["28P01", 2]]) },
+    }),
   ]);
   expect(joined.workers).toEqual({ cpuSeconds: 4, residentBytes: 20 });
   expect(joined.processes()).toEqual([waiting, busy]);
@@ -61,28 +75,41 @@ test("the clients of several workers are shown as those of one pgpool", () => {
   for (const [at, count] of Object.entries(reasons))
     expect(node.reasons[Number(at)]).toBe(2 * count);
   expect(joined.serverPools()).toEqual([
-    { ...shared, clients: 6, inUse: 2, idle: 4, timeouts: 2, waitingInternal: 0, connecting: 0 },
+    { ...shared, clients: 6, inUse: 2, idle: 4, waitingInternal: 0, connecting: 0 },
   ]);
-  expect(joined.times().requests).toEqual({ bounds: [1, 2], counts: [2, 0, 4], sum: 6 });
-  expect(joined.times().databases.get("app")).toMatchObject({ queries: 4, sent: 40 });
-  expect(joined.loginFailures()).toEqual(new Map([["28P01", 3]]));
+  expect(joined.totals().requests).toEqual({ bounds: [1, 2], counts: [2, 0, 4], sum: 6 });
+  expect(joined.totals().databases.get("app")).toMatchObject({ queries: 4, sent: 40 });
+  expect(joined.totals().loginFailures).toEqual(new Map([["28P01", 3]]));
   expect(joined.loginDelays()).toMatchObject({
     waitingCount: 2,
     origins: [{ user: "ann", count: 5, waiting: 2 }],
   });
 });
 
-test("evictions are summed over running and exited workers", () => {
-  const waits = { database: "app", user: "ann", ...noWaits, evictions: 3 };
-  const own = report({ times: { ...report({}).times, poolWaits: new Map([["pool", waits]]) } });
-  const { poolWaits } = mergedView(view, [exitedWorkersReport([own]), own]).times();
-  expect(poolWaits.get("pool")?.evictions).toBe(6);
-});
-
-test("fence waits are summed over running and exited workers", () => {
-  const exited = exitedWorkersReport([report({})]);
-  const { fence } = mergedView(view, [exited, report({})]).node(nodeId(1));
-  expect(fence).toEqual({ waits: 16, timeouts: 4, waitMs: 60 });
+test("every declared counter is summed over running and exited workers", () => {
+  const counts = <Name extends string>(table: CounterTable<Name>, times: number) =>
+    mapCounters(table, (_, index) => (index + 1) * times);
+  const id = { node: shared.node, database: shared.database, user: shared.user };
+  const totals = (times: number) => ({
+    process: counts(processCounters, times),
+    databases: new Map([["app", counts(databaseCounters, times)]]),
+    pools: new Map([[poolKey(id), { ...id, ...counts(poolCounters, times) }]]),
+  });
+  const node = (times: number) => ({
+    counters: counts(nodeCounters, times),
+    fence: counts(fenceCounters, times),
+  });
+  const worker = report({
+    totals: { ...view.totals(), ...totals(1) },
+    nodes: [{ reasons: [], waits: [], ...node(1) }],
+  });
+  const merged = mergedView(view, [exitedWorkersReport([worker, worker]), worker]);
+  const { process, databases, pools } = merged.totals();
+  expect({ process, databases, pools }).toEqual(totals(3));
+  expect(merged.node(nodeId(0))).toMatchObject(node(3));
+  const { timeouts, rejections } = counts(poolCounters, 3);
+  const [row] = showPoolServerPools(merged).rows;
+  expect(row?.slice(8, 10).map(Number)).toEqual([timeouts, rejections]);
 });
 
 test("counters of exited workers are merged into one report", () => {
@@ -92,8 +119,15 @@ test("counters of exited workers are merged into one report", () => {
   const counted = (reports: readonly WorkerReport[]) => {
     const joined = mergedView(view, reports);
     const { counters, reasons, waits } = joined.node(nodeId(1));
-    const { requests, databases } = joined.times();
-    return { counters, reasons, waits, requests, databases, refusals: joined.loginFailures() };
+    const { requests, databases } = joined.totals();
+    return {
+      counters,
+      reasons,
+      waits,
+      requests,
+      databases,
+      refusals: joined.totals().loginFailures,
+    };
   };
   expect(counted([former])).toEqual(counted([one, other]));
 });

@@ -2,10 +2,11 @@
 import { describe, expect, test } from "bun:test";
 import { parseHba } from "../../../../core/auth/hba.ts";
 import { HbaRules } from "../../../../core/auth/hba_index.ts";
+import { databaseCounters } from "../../../../core/reports/view/counters.ts";
 import { type Frame, FrameDecoder } from "../../../../core/wire/frame.ts";
 import { encodeFrontend } from "../../../../core/wire/frontend.ts";
 import type { Engine } from "../../../../proxy/engine/engine.ts";
-import { namedCounters, TRAFFIC } from "../../../../proxy/stats/counter_arrays.ts";
+import { namedCounters } from "../../../../proxy/stats/counter_arrays.ts";
 import type { Conn } from "../../../../proxy/transport/conn.ts";
 import { engineFixture } from "../../engine_fixture.ts";
 import type { Settings } from "../../routing/rules.ts";
@@ -166,7 +167,7 @@ test("other clients' failed logins have no effect", async () => {
   const { engine, end } = await fixtureOf();
   failing(engine, "bob");
   await logIn(engine);
-  expect(engine.loginDelays.delayedCount).toBe(0);
+  expect(engine.meters.process.loginDelays).toBe(0);
   await end();
 });
 
@@ -183,7 +184,7 @@ describe("a client that sends its first statement together with its startup pack
 
   test("gets the same responses and is counted like others", async () => {
     const { engine, end } = await fixtureOf();
-    const counted = () => namedCounters(engine.meters.of("alice"), TRAFFIC);
+    const counted = () => namedCounters(engine.meters.of("alice"), databaseCounters);
     const answered = async (...chunks: readonly Uint8Array[]) => {
       const before = counted();
       const output = enter(engine, ...chunks);

@@ -2,6 +2,7 @@ import { expect, test } from "bun:test";
 import type { LoginAttempt } from "../../../../core/auth/failed_logins.ts";
 import type { Log } from "../../../../core/base/ports.ts";
 import { LoginDelays } from "../../../../proxy/client/login/login_delays.ts";
+import { Meters } from "../../../../proxy/stats/meters.ts";
 import { eventually } from "../../../cluster/harness/machine.ts";
 
 const ann = { user: "ann", address: "10.0.0.7" };
@@ -17,12 +18,13 @@ function fixture(login_delay_max = 60_000) {
     as: () => log,
   };
   const config = { login_delay_after: 2, login_delay_max };
-  const delays = new LoginDelays({ config, steadyClock: () => 0 });
+  const meters = new Meters(() => 0);
+  const delays = new LoginDelays({ config, meters, steadyClock: () => 0 });
   const begin = (signal = new AbortController().signal) => delays.begin(ann, signal);
   const fail = async (times: number) => {
     for (let i = 0; i < times; i++) delays.end(await begin(), wrong, log);
   };
-  return { delays, begin, fail, log, lines, config };
+  return { delays, begin, fail, log, lines, config, meters };
 }
 
 /** Twelve failures in a row, at once: the next one waits for a minute. */
@@ -34,12 +36,11 @@ async function delayed(): Promise<ReturnType<typeof fixture>> {
 }
 
 test("a successful login releases waiting clients and is logged", async () => {
-  const { delays, begin, log, lines } = await delayed();
+  const { delays, begin, log, lines, meters } = await delayed();
   const signal = new AbortController().signal;
   const other = await delays.begin({ ...ann, address: "10.0.0.8" }, signal);
   const waiting = [begin(), begin()];
   expect(delays.view()).toEqual({
-    delayedCount: 2,
     waitingCount: 2,
     origins: [{ ...ann, count: 12, sinceMs: 0, delayMs: 60_000, waiting: 2 }],
   });
@@ -48,7 +49,8 @@ test("a successful login releases waiting clients and is logged", async () => {
   // It began before the others had failed.
   delays.end({ origin: ann, failures: undefined, waitMs: 0, isOverLimit: false }, right, log);
   for (const attempt of await Promise.all(waiting)) delays.end(attempt, right, log);
-  expect(delays.view()).toEqual({ delayedCount: 2, waitingCount: 0, origins: [] });
+  expect(meters.process.loginDelays).toBe(2);
+  expect(delays.view()).toEqual({ waitingCount: 0, origins: [] });
   expect(lines).toEqual([
     'WARNING logins of user "ann" from 10.0.0.7 are now delayed',
     'LOG user "ann" from 10.0.0.7 has logged in after 12 failures',
@@ -94,9 +96,10 @@ test("only a wrong secret counts", async () => {
 });
 
 test("login_delay_max = 0 disables throttling", async () => {
-  const { delays, fail, lines } = fixture(0);
+  const { meters, delays, fail, lines } = fixture(0);
   await fail(100);
-  expect(delays.view()).toEqual({ delayedCount: 0, waitingCount: 0, origins: [] });
+  expect(meters.process.loginDelays).toBe(0);
+  expect(delays.view()).toEqual({ waitingCount: 0, origins: [] });
   expect(lines).toEqual([]);
 });
 
@@ -104,6 +107,7 @@ test("failed and successful logins are shared between engines", async () => {
   const staged = fixture();
   const received: unknown[] = [];
   const elsewhere = new LoginDelays({
+    meters: new Meters(() => 0),
     config: staged.config,
     steadyClock: () => 0,
     others: {

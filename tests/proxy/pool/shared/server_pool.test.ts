@@ -33,6 +33,7 @@ const limits: PoolLimits = {
 class Fixture {
   now = 0;
   opened = 0;
+  timeouts = 0;
   isServing = true;
   keepsMin = true;
   fails: Error | undefined;
@@ -43,6 +44,9 @@ class Fixture {
       check: async () => true,
       limits: () => ({ ...limits, baseSize: own.size ?? limits.size, ...own }),
       clock: () => this.now,
+      onWaitEnded: (_, failure) => {
+        if (failure === "timeouts") this.timeouts++;
+      },
       isServing: () => this.isServing,
       keepsMin: () => this.keepsMin,
       isStandby: () => false,
@@ -266,7 +270,7 @@ test("the reserve pool is used before a wait times out", async () => {
   fixture.now = 10_000;
   pool.tick();
   expect(third?.error).toBeInstanceOf(AcquireTimeout);
-  expect(pool.waitFailures.timeouts).toBe(1);
+  expect(fixture.timeouts).toBe(1);
 });
 
 test("the reserve and the minimum are each opened concurrently", async () => {
@@ -451,7 +455,7 @@ test("a background query is not a waiting client, and does not open the reserve"
   fixture.now = 10_000;
   pool.tick();
   expect(scan.error).toBeDefined();
-  expect([pool.waiters.backgroundCount, pool.waitFailures.timeouts]).toEqual([0, 0]);
+  expect([pool.waiters.backgroundCount, fixture.timeouts]).toEqual([0, 0]);
 });
 
 test("a client that only a background query waits for blocks no statement, so PAUSE holds it", async () => {

@@ -15,7 +15,7 @@ import { SharedPools } from "../../../../proxy/pool/shared/shared_pools.ts";
 import type { PoolingEngine } from "../../../../proxy/pool/shared/user_pools.ts";
 import { Endpoints } from "../../../../proxy/server/endpoints.ts";
 import { noSettings } from "../../../../proxy/server/session_settings.ts";
-import { Meters } from "../../../../proxy/stats/meter.ts";
+import { Meters } from "../../../../proxy/stats/meters.ts";
 import { requestOf } from "../../client/requests.ts";
 import { clusterOf, configOf, type Settings } from "../../routing/rules.ts";
 import { acceptLogin, depsOf, receive, ServerConn } from "../../server_conn.ts";
@@ -367,7 +367,7 @@ test("cancelled and timed-out waits are counted once", async () => {
   pool.cancelWait(cancelled);
   pool.cancelWait(cancelled);
   await fixture.run(750);
-  const { poolWaits, waits } = fixture.meters;
-  expect([...poolWaits.values()]).toMatchObject([{ waits: 2, waitSeconds: 1.25, timeouts: 1 }]);
+  const { pools, waits } = fixture.meters.totals();
+  expect([...pools.values()]).toMatchObject([{ waits: 2, waitSeconds: 1.25, timeouts: 1 }]);
   expect(waits.sum).toBe(1.25);
 });
