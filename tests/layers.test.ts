@@ -80,6 +80,7 @@ const CLIENT_STATE_INTERFACE = [
   "client_state",
   "connection_setup",
   "connection_state",
+  "pin_reason",
   "pool_state",
 ].map((name) => `proxy/isolation/${name}.ts`);
 

@@ -294,6 +294,9 @@ function sharingClientOf(engine: Engine, client: Client, leases: ClientLeases): 
     },
     preparedStatements: client.session.router.statements.namedCount,
     pinReason: leases.state.pinReason,
+    get allPinReasons() {
+      return leases.pinReasons;
+    },
     shareReason: leases.listener?.isShared ? "LISTEN" : undefined,
   };
 }

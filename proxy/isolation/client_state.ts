@@ -21,13 +21,14 @@ import type { StatementText } from "../session/statements/peek_statement.ts";
 import { ConnectionCompatibility } from "./connection_compatibility.ts";
 import type { ConnectionState } from "./connection_state.ts";
 import { DeferredInspection } from "./inspection/deferred_inspection.ts";
-import { describePin } from "./inspection/pin_reason.ts";
 import { sessionEffectOf } from "./inspection/session_effect.ts";
 import { mayDeallocateAll, SessionStateLost } from "./inspection/session_state.ts";
 import { SessionStateTracker } from "./inspection/session_state_tracker.ts";
+import { describePin, type PinReason } from "./pin_reason.ts";
 import { ClientStatements } from "./plans/client_statements.ts";
 import { needsOwnPlans, recordPlannedStatement } from "./plans/plan_isolation.ts";
 import type { PoolContext } from "./pool_context.ts";
+import { selectsProcessId } from "./process_id.ts";
 import { LocalSettings } from "./settings/local_settings.ts";
 import { type ConnectionChange, mergeSettings } from "./settings/merge_settings.ts";
 import type { NamedChanges } from "./settings/named_changes.ts";
@@ -68,6 +69,8 @@ export interface ClientLease extends GuardingLease {
   readonly isCleaning: boolean;
   /** Called when a statement is sent. */
   recordStatement(label: NodeStatementLabel, analysis: StatementAnalysis, sql: string): void;
+  /** Pins the acquired connection until it is closed. */
+  pin(reason: PinReason): void;
 }
 
 /** What this layer needs from the pool. */
@@ -88,7 +91,10 @@ export interface ClientConnections {
 /** How the session state has changed since the connection was last idle. */
 export type StateChange = "none" | "inferred" | "unknown";
 
+let clientCount = 0;
+
 export class ClientState implements PooledState {
+  readonly #id = ++clientCount;
   readonly pool: PoolContext;
   readonly #connections: ClientConnections;
   readonly #startup: StartupState;
@@ -98,6 +104,8 @@ export class ClientState implements PooledState {
   #reported: ReportedParameters;
   /** The running query for the client's session state, if any. */
   #pendingInspection: Promise<void> | undefined;
+  /** Whether it has selected the real ID of any server process. */
+  hasSelectedPid = false;
   readonly localSettings = new LocalSettings();
   readonly compatibility = new ConnectionCompatibility(this);
   readonly statements = new ClientStatements(this);
@@ -123,6 +131,10 @@ export class ClientState implements PooledState {
     this.compatibility.inherit(from.compatibility);
     if (tracker !== undefined) this.#ensureTracker().inherit(tracker);
     if (deferredInspection !== undefined) this.deferredInspection?.inherit(deferredInspection);
+  }
+
+  get id(): number {
+    return this.#id;
   }
 
   get settings(): SessionSettings {
@@ -238,13 +250,25 @@ export class ClientState implements PooledState {
     sql: string,
   ): void {
     // Includes PREPARE, since the connection was chosen for its SQL.
-    this.compatibility.record(connection, analysis, sql);
+    this.#recordOnProcess(node, connection, analysis, sql);
     if (analysis.executed.length === 0) return;
     // EXECUTE may run on another connection than its PREPARE.
     for (const executed of this.host.session.router.executedBy(analysis)) {
       this.#recordCodeUse(node, connection, executed.analysis, executed.sql);
-      this.compatibility.record(connection, executed.analysis, executed.sql);
+      this.#recordOnProcess(node, connection, executed.analysis, executed.sql);
     }
+  }
+
+  #recordOnProcess(
+    node: NodeId,
+    connection: ConnectionState,
+    analysis: StatementAnalysis,
+    sql: string,
+  ): void {
+    this.compatibility.record(connection, analysis, sql);
+    if (!selectsProcessId(analysis, sql)) return;
+    this.hasSelectedPid = true;
+    this.leaseOf(node)?.pin("process_id");
   }
 
   #recordCodeUse(
@@ -418,7 +442,7 @@ export class ClientState implements PooledState {
     if (this.isPinned(node)) this.host.terminate(new SessionStateLost(node));
   }
 
-  /** For SHOW and the log. */
+  /** The session state that pins a connection, for SHOW and the log. */
   get pinReason(): string | undefined {
     const reason = this.#tracker?.pinReason;
     return reason && describePin(reason);

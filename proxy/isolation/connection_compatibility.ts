@@ -1,6 +1,6 @@
 /**
- * Decides which connections can serve one client. A server process keeps three things that no command
- * resets: the custom settings that were ever defined, the variable types of compiled functions, and its ID.
+ * Decides which connections can serve one client. A server process keeps two things that no command
+ * resets: the custom settings that were ever defined, and the variable types of compiled functions.
  *
  * Only the next statement is known. While a block can still move, its connection must be compatible only with
  * that statement. Otherwise it must be compatible with any that may follow.
@@ -8,10 +8,9 @@
 import { PgpoolError } from "../../core/base/errors.ts";
 import type { Log } from "../../core/base/ports.ts";
 import type { NodeId } from "../../core/base/state.ts";
-import type { FunctionName, StatementAnalysis } from "../../core/sql/analysis/analyze.ts";
+import type { StatementAnalysis } from "../../core/sql/analysis/analyze.ts";
 import { customSettingUseOf, noCustomSettings } from "../../core/sql/analysis/custom_settings.ts";
 import { isBegin, isPlainEnd } from "../../core/sql/analysis/transaction_end.ts";
-import { returnsPid } from "../../core/sql/rewrite/own_pid.ts";
 import type { SettingName } from "../catalog/code_properties.ts";
 import type { AmbiguousTypes } from "../catalog/compiled_facts.ts";
 import type { SettingFacts } from "../catalog/setting_facts.ts";
@@ -32,10 +31,6 @@ const UNSCANNED_MAX = 100;
 const READS_MAX = 16;
 /** A client with more transaction blocks justifies one new connection per setting. */
 const NEW_CLIENT_BLOCKS = 20;
-
-const PID_SQL_LENGTH_MAX = 4096;
-
-const isBackendPid = ({ name }: FunctionName): boolean => name === "pg_backend_pid";
 
 /** The next statement may be a BEGIN, or a set_config() whose name is bound later. */
 const hidesPath = (next: StatementAnalysis): boolean =>
@@ -75,8 +70,6 @@ export class ConnectionCompatibility {
   /** The reads of the current block since its last new setting. */
   #reads: Set<StatementAnalysis> | undefined;
   #blockCount = 0;
-  /** Defined once it has selected a real process ID. A connection must not keep the client alive. */
-  #identity: object | undefined;
 
   constructor(client: Client) {
     this.#client = client;
@@ -121,10 +114,6 @@ export class ConnectionCompatibility {
     this.#blockPath = change && { path: pathAfter(change, entry.sql) };
   }
 
-  get holdsPid(): boolean {
-    return this.#identity !== undefined;
-  }
-
   /** The next statement, if nothing else will run on the connection that it acquires. */
   get wholeTransaction(): StatementAnalysis | undefined {
     const next = this.#next;
@@ -138,13 +127,7 @@ export class ConnectionCompatibility {
 
   // ---------------------------------------------------------------- choosing
 
-  of({
-    backend: { node },
-    definedSettings,
-    compiledFunctions,
-    pidHolder,
-  }: ConnectionState): Compatibility {
-    if (pidHolder !== undefined && pidHolder !== this.#identity) return "incompatible";
+  of({ backend: { node }, definedSettings, compiledFunctions }: ConnectionState): Compatibility {
     const { implicitCode, customSettings, usedPaths } = this.#client.pool;
     const { ambiguousTypes: types } = implicitCode.catalog.migrations;
     if (
@@ -324,14 +307,6 @@ export class ConnectionCompatibility {
     if (isPlainEnd(analysis)) this.#reads = undefined;
     for (const name of customSettingUseOf(analysis, sql).defined) this.#define(connection, name);
     if (!usesCatalog(analysis)) return;
-    if (
-      analysis.userFunctions.some(isBackendPid) &&
-      sql.length <= PID_SQL_LENGTH_MAX &&
-      returnsPid(sql)
-    ) {
-      this.#identity ??= {};
-      connection.pidHolder = this.#identity;
-    }
     this.#recordCode(connection, analysis);
     if (pool.implicitCode.catalog.sourceOn(node).changes === "none") return;
     this.#unscanned ??= [];

@@ -78,14 +78,12 @@ export class ConnectionSetup {
 
   /** Whether the client's last connection is better than any other. */
   get prefersLastConnection(): boolean {
-    const { compatibility, pool } = this.#client;
-    return this.#sequences.usesCurrval || compatibility.holdsPid || needsOwnPlans(pool);
+    const { hasSelectedPid, pool } = this.#client;
+    return this.#sequences.usesCurrval || hasSelectedPid || needsOwnPlans(pool);
   }
 
-  /** A session-mode client gets any connection, since each would need a new one otherwise. */
   compatibilityOf(connection: ConnectionState): Compatibility {
-    const { mode, compatibility } = this.#client;
-    return mode === "session" ? "compatible" : compatibility.of(connection);
+    return this.#client.compatibility.of(connection);
   }
 
   /** Whether the connections of some other clients are incompatible, since they have a custom setting. */
@@ -99,10 +97,9 @@ export class ConnectionSetup {
     return mode === "transaction" && compatibility.defersChoice(this.#node);
   }
 
-  /** Whether the acquired connection lacks the choice or setup that this statement needs. */
-  mustAcquireAgain(connection: ConnectionState, analysis: StatementAnalysis): boolean {
-    if (this.#sequences.needsDiscard(connection, analysis)) return true;
-    return this.#client.compatibility.hasRun && this.compatibilityOf(connection) === "incompatible";
+  /** If false, only BEGIN has run since the last acquire. */
+  get hasRun(): boolean {
+    return this.#client.compatibility.hasRun;
   }
 
   /** Called on acquire. `start` or `run` must follow. */
@@ -339,6 +336,10 @@ export class ConnectionSetup {
     return this.#sequences.isCall(analysis);
   }
 
+  needsSequenceDiscard(connection: ConnectionState, analysis: StatementAnalysis): boolean {
+    return this.#sequences.needsDiscard(connection, analysis);
+  }
+
   /** Called before `onExecute`. */
   sequenceGuardOf(
     connection: ConnectionState,
@@ -354,12 +355,12 @@ export class ConnectionSetup {
     return guard;
   }
 
-  /** Called when a statement is sent for execution. Says whether to reserve the connection for currval(). */
+  /** Called when a statement is sent for execution. Says whether to pin the connection for currval(). */
   onExecute(
     analysis: StatementAnalysis,
     sql: string,
     connection: ConnectionState | undefined,
-  ): "reserve" | "end" | undefined {
+  ): "pin" | "unpin" | undefined {
     this.#client.pool.implicitCode.recordReadSettings(analysis, sql);
     if (connection !== undefined) this.#prepareCallCheck(connection, analysis);
     return this.#sequences.record(analysis, sql, connection);
@@ -370,7 +371,7 @@ export class ConnectionSetup {
     return this.#sequences.beforeCurrval();
   }
 
-  onReservationExpired(): void {
-    this.#sequences.onReservationExpired();
+  onCurrvalPinExpired(): void {
+    this.#sequences.onCurrvalPinExpired();
   }
 }

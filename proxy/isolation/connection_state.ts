@@ -75,8 +75,6 @@ export class ConnectionState {
   readonly definedSettings = new DefinedSettings();
   /** Whether its client got it although some statement could read one of those that the client lacks. */
   hasForeignSettings = false;
-  /** The client that has selected the real process ID. It may signal that process at any time. */
-  pidHolder: object | undefined;
   readonly ddl: DdlTracker;
   sequenceState: SequenceState = "none";
   hasProbeStatement = false;

@@ -30,7 +30,8 @@ const pool = {
 const pinned: PooledClientView = {
   ...{ pid: 1, database: "app", user: "ann", applicationName: "", host: "", port: "", tls: "" },
   ...{ connectedAt: AT, lastActivityAt: AT, idleSeconds: 0, mode: "transaction" },
-  ...{ status: "Idle", nodes: [], servers: [], statements: [], pinReason: "LISTEN" },
+  ...{ status: "Idle", nodes: [], servers: [], statements: [] },
+  ...{ pinReason: "LISTEN", allPinReasons: ["LISTEN"] },
 };
 
 const inspections = {

@@ -20,7 +20,7 @@ const clientColumns: readonly Column<PooledClientView>[] = [
   ["status", (client) => client.status],
   ["client_idle_duration", (client) => client.idleSeconds],
   ["backend_ids", (client) => client.nodes.map((node) => client.server ?? node).join(",")],
-  ["keeps_connection_for", (client) => client.pinReason ?? ""],
+  ["keeps_connection_for", (client) => client.allPinReasons.join(", ")],
   ["shares_connection_for", (client) => client.shareReason ?? ""],
 ];
 

@@ -333,8 +333,10 @@ export type PooledClientView = {
   readonly preparedStatements?: number;
   /** When it acquired the oldest connection that it holds. */
   readonly heldSince?: number | undefined;
-  /** Why the client is pinned to its server connection. */
+  /** The session state that pins the client to its server connection. */
   readonly pinReason: string | undefined;
+  /** Also those that cost the pool no connection for long, and so do not count as a pinned client. */
+  readonly allPinReasons: readonly string[];
   /** Set while the client shares a connection with other listeners. */
   readonly shareReason?: "LISTEN" | undefined;
 };

@@ -1,6 +1,6 @@
 /** Queries the backend-local objects that pin a connection or must be removed from it. */
 import { catalogOid, EQUALS } from "../../catalog/lookups/catalog_sql.ts";
-import type { PinReason } from "./pin_reason.ts";
+import type { PinReason } from "../pin_reason.ts";
 
 export type SessionObjects = {
   /** Whether the server's process has ever had a temporary object. */

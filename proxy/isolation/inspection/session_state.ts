@@ -29,7 +29,7 @@ import {
   settingsOf,
 } from "../../server/session_settings.ts";
 import { isCallOrDo, isFetch, mayBeMultiStatement } from "../../session/protocol/effects.ts";
-import type { PinReason } from "./pin_reason.ts";
+import type { PinReason } from "../pin_reason.ts";
 import { pinReasonOf, type SessionObjects, sessionObjectFields } from "./session_objects.ts";
 
 /** The result of an inspection. */

@@ -3,11 +3,11 @@ import type { IsolationCause } from "../../../core/reports/isolation/isolation.t
 import type { UnreadableCode } from "../../catalog/unreadable_code.ts";
 import { customNamesOf } from "../../server/session_settings.ts";
 import type { ConnectionState } from "../connection_state.ts";
+import type { PinReason } from "../pin_reason.ts";
 import type { PoolContext } from "../pool_context.ts";
 import type { NamedChanges } from "../settings/named_changes.ts";
 import { type InspectedClient, inspectClient } from "./full_inspection.ts";
 import type { LockCount } from "./lock_count.ts";
-import type { PinReason } from "./pin_reason.ts";
 import type { ProbeResult } from "./probe.ts";
 import { pinReasonOf } from "./session_objects.ts";
 import { listedSettings, type SessionState } from "./session_state.ts";

@@ -19,9 +19,9 @@ import type { Backend } from "../../server/backend.ts";
 import { internalQuery } from "../../server/internal_query.ts";
 import { SET_READ_COMMITTED } from "../../server/internal_sql.ts";
 import { ReachedCode } from "../code/reached_code.ts";
+import { describePin, type PinReason } from "../pin_reason.ts";
 import type { PoolContext } from "../pool_context.ts";
 import { catalogQueryOn } from "./full_inspection.ts";
-import { describePin, type PinReason } from "./pin_reason.ts";
 import { listedSettings, untrackedStateOf } from "./session_state.ts";
 import type { FoundState } from "./state_query.ts";
 

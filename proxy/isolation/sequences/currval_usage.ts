@@ -40,7 +40,7 @@ export class CurrvalUsage {
     if (table !== undefined) this.#isFollowed.set(table, true);
   }
 
-  onReservationExpired(table: string): void {
+  onPinExpired(table: string): void {
     if (this.#isFollowed.get(table) === undefined) this.#isFollowed.set(table, false);
   }
 

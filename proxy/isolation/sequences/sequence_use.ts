@@ -28,7 +28,7 @@ export class SequenceUse {
   #mayHaveLocked = false;
   /** The target of the last INSERT, until currval() or lastval() follows. */
   #insertTable: string | undefined;
-  /** Tables for which other clients need a reservation, but this client let one expire. */
+  /** Tables for which other clients need a pin, but this client let one expire. */
   #expiredTables: Set<string> | undefined;
 
   constructor(pool: PoolContext, node: NodeId) {
@@ -111,12 +111,12 @@ export class SequenceUse {
     };
   }
 
-  /** Called when a statement is sent for execution. Returns what follows for the connection's reservation. */
+  /** Called when a statement is sent for execution. Says whether to pin the connection for a call. */
   record(
     analysis: StatementAnalysis,
     sql: string,
     connection: Connection | undefined,
-  ): "reserve" | "end" | undefined {
+  ): "pin" | "unpin" | undefined {
     const hadNoState = this.#hasNoState;
     if (connection?.sequenceState === "foreign") this.#mayHaveLocked ||= mayOnlyLock(analysis, sql);
     if (connection !== undefined && this.#mayCallNextval(analysis, sql)) {
@@ -126,13 +126,13 @@ export class SequenceUse {
     if (this.isCall(analysis)) {
       if (connection !== undefined && hadNoState) this.#countCall();
       this.#insertTable = undefined;
-      return "end";
+      return "unpin";
     }
     if (analysis.counter !== "insert") return undefined;
     const table = analysis.changedTables[0] ?? "";
     this.#insertTable = table;
     if (!this.usesCurrval && this.#expiredTables?.has(table)) return undefined;
-    return this.#usage.isExpectedAfter(table) ? "reserve" : undefined;
+    return this.#usage.isExpectedAfter(table) ? "pin" : undefined;
   }
 
   /**
@@ -152,10 +152,10 @@ export class SequenceUse {
     this.#usage.onCall(this.#insertTable, this.#pool.engine.steadyClock());
   }
 
-  onReservationExpired(): void {
+  onCurrvalPinExpired(): void {
     const table = this.#insertTable;
     if (table === undefined) return;
-    this.#usage.onReservationExpired(table);
+    this.#usage.onPinExpired(table);
     if (!this.#usage.isExpectedAfter(table)) return;
     this.#expiredTables ??= new Set();
     this.#expiredTables.add(table);

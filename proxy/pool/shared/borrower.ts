@@ -10,8 +10,7 @@ export interface Borrower extends Waiter, ConnectionRequest {
   readonly position?: QueuePosition;
   /** Of the statement that waits for the connection or runs on it. Undefined if there is none. */
   readonly queryId?: string | undefined;
-  /** Only the preferred connection will do, so it waits for that one if an internal query has it. */
-  readonly needsPreferred?: boolean;
+  /** Whether session state keeps it from releasing its connection. */
   readonly isPinned?: boolean;
   /** It acquires for a login or a reconnection, not for a statement. */
   readonly isInternal?: boolean;

@@ -9,12 +9,10 @@ import { ConnectionCloser } from "./connections/connection_closer.ts";
 import { OpenFailures } from "./connections/open_failures.ts";
 import { PoolConnections } from "./connections/pool_connections.ts";
 import { PoolGrowth, type PoolServer } from "./connections/pool_growth.ts";
-import { Reservations } from "./connections/reservations.ts";
 import type { ServerConnection } from "./connections/server_connection.ts";
 import { ListenConnections } from "./listen/listen_connections.ts";
 import { PoolCapacity } from "./pool_capacity.ts";
 import { noCaps, type PoolCaps, type PoolLimits } from "./pool_limits.ts";
-import { Claims } from "./queue/claims.ts";
 import { IncompatibleWaiters } from "./queue/incompatible_waiters.ts";
 import { WaitFailures } from "./queue/wait_failures.ts";
 import { type OnWaitEnded, Waiters } from "./queue/waiters.ts";
@@ -35,7 +33,6 @@ interface PoolDeps extends PoolServer {
 
 export class ServerPool {
   readonly connections: PoolConnections;
-  readonly reservations = new Reservations();
   readonly abandoned: AbandonedConnections;
   readonly listenConnections: ListenConnections;
   readonly capacity: PoolCapacity;
@@ -46,14 +43,13 @@ export class ServerPool {
   readonly waitFailures: WaitFailures;
   readonly stalls: Pick<StallReserve, "isActive" | "stalledCount" | "owns">;
   readonly #stallReserve: StallReserve;
-  readonly #claims: Claims;
   readonly #incompatibleWaiters: IncompatibleWaiters;
   readonly #caps: PoolCaps;
   readonly #deps: PoolDeps;
 
   constructor(deps: PoolDeps) {
     const { clock, limits, lockChecks } = deps;
-    const { reservations, openFailures: failures } = this;
+    const { openFailures: failures } = this;
     const serve = () => this.#serve();
     const caps = deps.capsOf?.(this) ?? noCaps;
     const connections = new PoolConnections(clock);
@@ -75,7 +71,6 @@ export class ServerPool {
     this.#stallReserve = stalls;
     this.connections = connections;
     this.waiters = waiters;
-    this.#claims = new Claims(connections.holders);
     this.abandoned = new AbandonedConnections(clock, deps.cancel);
     this.listenConnections = new ListenConnections({
       clock,
@@ -98,13 +93,12 @@ export class ServerPool {
     this.waitFailures = new WaitFailures({ waiters, connections, stalls, caps, clock, limits });
     this.closer = new ConnectionCloser({
       connections,
-      reservations,
       abandoned: this.abandoned,
       capacity,
       caps,
       check: deps.check,
       isIdleAwaited: () => queue.size > 0 && !stalls.ownsIdle,
-      onDropped: (server) => this.#onDropped(server),
+      onDropped: (server, waiter) => this.#onDropped(server, waiter),
     });
     this.growth = new PoolGrowth({
       server: deps,
@@ -151,7 +145,9 @@ export class ServerPool {
   tryAcquire(borrower: Borrower): ServerConnection | undefined {
     if (this.waiters.queue.size > 0 || this.connections.idleCount === 0) return undefined;
     if (this.#stallReserve.isActive) return undefined; // the statement is not known yet
-    return this.#claims.claimable(borrower) === undefined ? this.#acquireIdle(borrower) : undefined;
+    return this.connections.neededBy(borrower) === undefined
+      ? this.#acquireIdle(borrower)
+      : undefined;
   }
 
   #acquireIdle(
@@ -170,7 +166,15 @@ export class ServerPool {
 
   /** Enqueues the borrower. `onGranted` or `refused` is never called synchronously. */
   wait(borrower: Borrower): void {
-    if (this.#claims.tryAdd(borrower)) return;
+    const needed = this.connections.neededBy(borrower);
+    if (needed !== undefined && borrower.affinity !== undefined) {
+      this.connections.pins.add(needed, {
+        clientId: borrower.affinity.clientId,
+        reason: "currval",
+        waiter: borrower,
+      });
+      return;
+    }
     this.waiters.add(borrower);
     if (this.#stallReserve.isActive) this.#stallReserve.onWait(borrower);
     else if (this.connections.idleCount > 0) this.#serveLater();
@@ -191,7 +195,7 @@ export class ServerPool {
   }
 
   cancelWait(borrower: Borrower, { isRerouted = false } = {}): void {
-    this.#claims.cancel(borrower);
+    this.connections.pins.cancelWait(borrower);
     this.waiters.cancel(borrower, isRerouted);
   }
 
@@ -214,23 +218,22 @@ export class ServerPool {
       this.closer.drop(server);
       return;
     }
-    const claimant = this.#claims.claimantOf(server);
-    const next = claimant ?? waiters.nextForReleased(server, holder, now, waitMs);
-    const hasChoice = claimant === undefined && connections.idleCount > 0;
+    const pinOwner = connections.pins.takeWaiter(server);
+    const next = pinOwner ?? waiters.nextForReleased(server, holder, now, waitMs);
+    const hasChoice = pinOwner === undefined && connections.idleCount > 0;
     if (
       next === undefined ||
       hasChoice ||
-      (claimant === undefined && this.#stallReserve.ownsReleased) ||
+      (pinOwner === undefined && this.#stallReserve.ownsReleased) ||
       !canAssign(server, next, now) ||
       !server.state.canApply(next.settings)
     ) {
       connections.addIdle(server);
       this.#deps.watch(server);
-      if (claimant !== undefined) this.#endClaim(server);
+      if (pinOwner !== undefined) this.#enqueuePinOwner(pinOwner);
       else if (next !== undefined) this.#serve();
       return;
     }
-    if (claimant !== undefined) this.#claims.remove(server);
     this.#deps.watch(server);
     waiters.grant(next, now);
     connections.transfer(server, next);
@@ -245,14 +248,12 @@ export class ServerPool {
     this.#stallReserve.evictor.afterCheck(server, () => this.release(server));
   }
 
-  /** Keeps a clean connection for its borrower. `onTimeout` must remove it from `reservations`. */
-  reserve(server: ServerConnection, onTimeout: () => void): void {
-    if (!isReusable(server) || !this.connections.has(server)) {
-      this.closer.drop(server);
-      return;
-    }
-    this.reservations.add(server, onTimeout);
-    this.#deps.watch(server);
+  /** Keeps an unused connection leased, for a pin with a deadline. False if it had to be closed. */
+  tryKeep(server: ServerConnection): boolean {
+    const isUsable = isReusable(server) && this.connections.has(server);
+    if (isUsable) this.#deps.watch(server);
+    else this.closer.drop(server);
+    return isUsable;
   }
 
   #assignInternally(server: ServerConnection, settings: Borrower["settings"]): void {
@@ -293,21 +294,18 @@ export class ServerPool {
     return true;
   }
 
-  /** Moves the borrower that claims the connection to the queue. */
-  #endClaim(server: ServerConnection): void {
-    const claimant = this.#claims.claimantOf(server);
-    if (claimant === undefined) return;
-    this.#claims.remove(server);
-    this.waiters.add(claimant);
-    if (this.#stallReserve.isActive) this.#stallReserve.onWait(claimant);
+  /** The borrower cannot have the pinned connection that it has waited for. */
+  #enqueuePinOwner(borrower: Borrower): void {
+    this.waiters.add(borrower);
+    if (this.#stallReserve.isActive) this.#stallReserve.onWait(borrower);
     this.#serve();
   }
 
-  #onDropped(server: ServerConnection): void {
+  #onDropped(server: ServerConnection, waiter: Borrower | undefined): void {
     this.#stallReserve.onDropped(server);
     this.openFailures.isBackingOff = false;
     this.#caps.admit();
-    this.#endClaim(server);
+    if (waiter !== undefined) this.#enqueuePinOwner(waiter);
     this.growth.openOneWanted();
   }
 

@@ -1,7 +1,7 @@
 /** currval() and lastval() on shared connections: a client gets its own value or an error. */
 
 import { afterAll, beforeAll, expect, test } from "bun:test";
-import { RESERVATION_MS } from "../../../proxy/pool/shared/connections/reservations.ts";
+import { CURRVAL_PIN_MS } from "../../../proxy/pool/shared/lease/currval_pin.ts";
 import {
   cString,
   eventually,
@@ -197,12 +197,12 @@ test("lastInsertId() works for new clients while others wait for the connection"
     const client = await connect();
     for (let n = 0; n < 5;) {
       await exchange(client, parse("pdo", insert));
-      const reservedUntil = performance.now() + RESERVATION_MS;
+      const pinnedUntil = performance.now() + CURRVAL_PIN_MS;
       const own = outcome(await exchange(client, bind("pdo"), execute()));
       await client.rows("DEALLOCATE pdo");
       const last = outcome(await client.query("SELECT lastval()"));
-      // A delay can outlast the reservation. Another client's value is never acceptable.
-      if (last === NOT_DEFINED && performance.now() >= reservedUntil) continue;
+      // A delay can outlast the pin. Another client's value is never acceptable.
+      if (last === NOT_DEFINED && performance.now() >= pinnedUntil) continue;
       expect(last).toBe(own);
       n++;
     }
@@ -230,4 +230,25 @@ test("a series of INSERTs does not starve other clients", async () => {
   while (!isServed) await writer.rows(insert);
   expect(outcome(await read)).toBe("1");
   await Promise.all([writer.terminate(), reader.terminate()]);
+}, 120_000);
+
+test("SHOW pool_clients gives the reason for every pin", async () => {
+  const connect = await poolUsingLastval();
+  const [client, observer] = [await connect(), await connect()];
+  const reasons = async () =>
+    (await observer.rows("SHOW pool_clients")).flatMap((row) => row["keeps_connection_for"] || []);
+  const reasonsAfter = async (...statements: string[]) => {
+    for (const sql of statements) await client.rows(sql);
+    return await reasons();
+  };
+  // A delay can outlast the pin.
+  await eventually(async () => {
+    await client.rows("SELECT lastval()").catch(() => undefined);
+    return `${await reasonsAfter(insert)}` === "currval() or lastval()";
+  });
+  await eventually(async () => (await reasons()).length === 0);
+  expect(await reasonsAfter("BEGIN", "SELECT pg_backend_pid()", "COMMIT")).toEqual(["process ID"]);
+  await client.rows("CREATE TEMP TABLE scratch ()");
+  await eventually(async () => `${await reasons()}` === "temporary table, process ID");
+  await Promise.all([client.terminate(), observer.terminate()]);
 }, 120_000);

@@ -6,8 +6,6 @@ import type { Requester, ServerConnection } from "./server_connection.ts";
 export interface ConnectionRequest extends Requester {
   /** The settings that the connection must have. A connection that has them already is preferred. */
   readonly settings: SessionSettings;
-  /** An idle connection with this `acquireId` is preferred to all others. */
-  readonly preferredAcquireId?: number | undefined;
   /** It runs a frequent, brief query, which must not change the connections that clients get. */
   readonly isPoll?: boolean;
 }
@@ -35,7 +33,8 @@ export const isAssignable = (
 
 /** The index of the best connection that is fully compatible; -1 if none. */
 export function bestIndex(idle: readonly ServerConnection[], borrower: ConnectionRequest): number {
-  const { preferredAcquireId, settings } = borrower;
+  const { affinity, settings } = borrower;
+  const preferredAcquireId = affinity?.preferredAcquireId;
   const last = idle.length - 1;
   if (borrower.isPoll) return last > 0 ? last - 1 : last;
   if (preferredAcquireId !== undefined)

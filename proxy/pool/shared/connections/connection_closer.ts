@@ -1,21 +1,21 @@
 /** Closes a pool's connections: those that are lost, unused, expired or abandoned. */
+import type { Borrower } from "../borrower.ts";
 import type { PoolCapacity } from "../pool_capacity.ts";
 import type { PoolCaps, PoolLimits } from "../pool_limits.ts";
 import type { AbandonedConnections, Disconnect } from "./abandoned_connections.ts";
 import type { PoolConnections } from "./pool_connections.ts";
-import type { Reservations } from "./reservations.ts";
 import type { ServerConnection } from "./server_connection.ts";
 
 type CloserDeps = {
   readonly connections: PoolConnections;
-  readonly reservations: Reservations;
   readonly abandoned: AbandonedConnections;
   readonly capacity: Pick<PoolCapacity, "isOversized">;
   readonly caps: Pick<PoolCaps, "onResize">;
   check(server: ServerConnection): Promise<boolean>;
   /** Whether waiters may take the idle connections. */
   isIdleAwaited(): boolean;
-  onDropped(server: ServerConnection): void;
+  /** `waiter` has waited for that connection. */
+  onDropped(server: ServerConnection, waiter: Borrower | undefined): void;
 };
 
 export class ConnectionCloser {
@@ -27,14 +27,14 @@ export class ConnectionCloser {
 
   /** Removes a connection that is closed or must be closed. */
   drop(server: ServerConnection): void {
-    const { connections, reservations, abandoned, caps } = this.#deps;
+    const { connections, abandoned, caps } = this.#deps;
     abandoned.beforeClose(server);
+    const waiter = connections.pins.takeWaiter(server);
     const wasPooled = connections.remove(server);
     server.backend.close();
     if (!wasPooled) return;
-    reservations.remove(server);
     caps.onResize();
-    this.#deps.onDropped(server);
+    this.#deps.onDropped(server, waiter);
   }
 
   /**
@@ -70,9 +70,9 @@ export class ConnectionCloser {
 
   /** Closes the matching connections: unused ones now, and the others on release. */
   expire(test: (server: ServerConnection) => boolean): void {
-    const { connections, reservations, abandoned } = this.#deps;
+    const { connections, abandoned } = this.#deps;
     for (const server of connections.holders.keys()) if (test(server)) server.markOutdated();
-    const unused = [...connections.idle, ...reservations, ...abandoned];
+    const unused = [...connections.idle, ...connections.pins.unused, ...abandoned];
     for (const server of unused.filter(test)) this.drop(server);
   }
 

@@ -2,6 +2,7 @@
 import type { Clock } from "../../../../core/base/ports.ts";
 import type { Borrower } from "../borrower.ts";
 import { bestIndex, lastAssignableIndex } from "./connection_choice.ts";
+import { Pins } from "./pins.ts";
 import type { ServerConnection } from "./server_connection.ts";
 
 export class PoolConnections {
@@ -9,6 +10,7 @@ export class PoolConnections {
   readonly #idle: ServerConnection[] = [];
   /** Idle connections keep their entry, since Map insertion and deletion allocate. */
   readonly #holders = new Map<ServerConnection, Borrower | undefined>();
+  readonly pins = new Pins();
   connectingCount = 0;
   /** Whether one of those will replace the pool's only connection. */
   isReplacing = false;
@@ -84,6 +86,14 @@ export class PoolConnections {
     return server?.state.canApply(borrower.settings) ? server : undefined;
   }
 
+  /** The connection that the borrower needs for currval(), if an internal query holds it. */
+  neededBy({ affinity }: Borrower): ServerConnection | undefined {
+    if (affinity?.needsPreferred !== true) return undefined;
+    for (const [server, holder] of this.#holders)
+      if (holder?.isInternal && server.acquireId === affinity.preferredAcquireId) return server;
+    return undefined;
+  }
+
   /** Leases the connection at this index of `idle`. */
   leaseIdle(at: number, borrower: Borrower): void {
     const idle = this.#idle;
@@ -111,6 +121,9 @@ export class PoolConnections {
   replace(ended: ServerConnection, server: ServerConnection): void {
     this.#holders.set(server, this.#holders.get(ended));
     this.#holders.delete(ended);
+    const pin = this.pins.remove(ended, "currval");
+    if (pin !== undefined) this.pins.add(server, pin); // or its waiter would never be served
+    this.pins.removeAll(ended);
     this.newest = server;
   }
 
@@ -118,6 +131,7 @@ export class PoolConnections {
   remove(server: ServerConnection): boolean {
     const at = this.#idle.indexOf(server);
     if (at >= 0) this.#idle.splice(at, 1);
+    this.pins.removeAll(server);
     return this.#holders.delete(server);
   }
 }

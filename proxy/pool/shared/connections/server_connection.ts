@@ -8,10 +8,21 @@ import type { LoginInfo } from "../../access_validator.ts";
 /** Connections that were opened together expire within this last fraction of server_lifetime. */
 const LIFETIME_JITTER = 0.1;
 
+/** Which connections a client may get, and which one it prefers. */
+export interface ClientAffinity {
+  readonly clientId: number;
+  /** When the client connected, by `performance.now()`. */
+  readonly connectedAt: number;
+  /** An idle connection with this `acquireId` is preferred to all others. */
+  readonly preferredAcquireId: number | undefined;
+  /** currval() needs that connection, so the client waits for it if an internal query has it. */
+  readonly needsPreferred: boolean;
+  compatibilityOf(server: ServerConnection): Compatibility;
+}
+
 export interface Requester {
-  /** When its client connected, by `performance.now()`. Undefined if it runs no client's statements. */
-  readonly connectedAt?: number;
-  compatibilityOf?(connection: ConnectionState): Compatibility;
+  /** Undefined if it runs no client's statements. */
+  readonly affinity?: ClientAffinity;
 }
 
 export class ServerConnection {
@@ -60,15 +71,15 @@ export class ServerConnection {
   }
 
   /** False if it predates a migration, and the borrower's client does not. */
-  mayServe({ connectedAt }: Requester): boolean {
+  mayServe({ affinity }: Requester): boolean {
     const migrations = this.loginInfo?.migrations;
-    if (migrations === undefined || connectedAt === undefined) return true;
-    return migrations.mayServe(this.backend, connectedAt);
+    if (migrations === undefined || affinity === undefined) return true;
+    return migrations.mayServe(this.backend, affinity.connectedAt);
   }
 
   compatibilityFor(borrower: Requester): Compatibility {
     return this.mayServe(borrower)
-      ? (borrower.compatibilityOf?.(this.state) ?? "compatible")
+      ? (borrower.affinity?.compatibilityOf(this) ?? "compatible")
       : "incompatible";
   }
 

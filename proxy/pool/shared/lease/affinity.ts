@@ -1,102 +1,72 @@
-/**
- * Ties a lease to the connection that it used last: as a preference for the next acquire, or as a
- * reservation between an INSERT and the expected currval() or lastval().
- */
+/** Which connections of a pool a client may get, and which one it prefers. */
 
 import type { StatementAnalysis } from "../../../../core/sql/analysis/analyze.ts";
-import type { ConnectionSetup } from "../../../isolation/connection_setup.ts";
-import type { ConnectionRequest } from "../connections/connection_choice.ts";
-import { RESERVATION_MS } from "../connections/reservations.ts";
-import type { ServerConnection } from "../connections/server_connection.ts";
-import type { ServerPool } from "../server_pool.ts";
-
-type Reservation = {
-  /** Undefined while the client uses the connection. */
-  server: ServerConnection | undefined;
-  /** Later requests wait their turn, so that a series of INSERTs cannot starve other clients. */
-  deadline: number | undefined;
-};
+import type { ClientState } from "../../../isolation/client_state.ts";
+import type { Compatibility, ConnectionSetup } from "../../../isolation/connection_setup.ts";
+import { isAssignable } from "../connections/connection_choice.ts";
+import type { Pins } from "../connections/pins.ts";
+import type { ClientAffinity, ServerConnection } from "../connections/server_connection.ts";
 
 let acquireCount = 0;
 
-export class Affinity {
-  readonly #pool: ServerPool;
+export class Affinity implements ClientAffinity {
+  readonly connectedAt = performance.now();
+  readonly #client: ClientState;
   readonly #setup: ConnectionSetup;
+  readonly #pins: Pins;
   /** That of the client's last connection, until another client acquires it. */
-  acquireId = 0;
-  #reservation: Reservation | undefined;
+  #acquireId = 0;
 
-  constructor(pool: ServerPool, setup: ConnectionSetup) {
-    this.#pool = pool;
+  constructor(client: ClientState, setup: ConnectionSetup, pins: Pins) {
+    this.#client = client;
     this.#setup = setup;
+    this.#pins = pins;
+  }
+
+  get clientId(): number {
+    return this.#client.id;
+  }
+
+  get preferredAcquireId(): number | undefined {
+    return this.#setup.prefersLastConnection ? this.#acquireId : undefined;
+  }
+
+  get needsPreferred(): boolean {
+    return this.#setup.needsLastConnection;
+  }
+
+  /** A session-mode client gets any connection, since each would need a new one otherwise. */
+  compatibilityOf(server: ServerConnection): Compatibility {
+    if (this.#client.mode === "session") return "compatible";
+    if (this.#pins.excludes(server, this.clientId)) return "incompatible";
+    return this.#setup.compatibilityOf(server.state);
+  }
+
+  /** Whether the next statement should run on the acquired connection. */
+  mayStayOn(server: ServerConnection, now: number): boolean {
+    const compatibility = this.compatibilityOf(server);
+    if (!this.#setup.defersChoice) return compatibility !== "incompatible";
+    // A block that started on any connection must not define a setting on one that others need without it.
+    if (!isAssignable(compatibility, server, now)) return false;
+    if (this.#setup.needsUndefinedSetting) server.neededAt = now;
+    return true;
+  }
+
+  /** Whether the acquired connection lacks the choice or setup that this statement needs. */
+  mustAcquireAgain(server: ServerConnection, analysis: StatementAnalysis): boolean {
+    if (this.#setup.needsSequenceDiscard(server.state, analysis)) return true;
+    return this.#setup.hasRun && this.compatibilityOf(server) === "incompatible";
   }
 
   /** Returns whether another client used the connection last. */
   onAcquire(server: ServerConnection): boolean {
-    const isOtherClient = server.acquireId !== this.acquireId;
-    this.acquireId = server.acquireId = ++acquireCount;
+    const isOtherClient = server.acquireId !== this.#acquireId;
+    this.#acquireId = server.acquireId = ++acquireCount;
     return isOtherClient;
   }
 
   /** Treats the next connection as used by another client. */
   clear(): void {
-    this.acquireId = -1;
-  }
-
-  /** Called when a statement is sent for execution. */
-  record(analysis: StatementAnalysis, sql: string, server: ServerConnection | undefined): void {
-    const action = this.#setup.onExecute(analysis, sql, server?.state);
-    if (action === "end") this.endReservation();
-    else if (action === "reserve") this.#reservation ??= { server: undefined, deadline: undefined };
-  }
-
-  /** Called before a connection is acquired for currval() or lastval(). */
-  beforeCurrval(): void {
-    if (this.#reservation !== undefined) this.#reservation.deadline = undefined;
-    if (this.#setup.beforeCurrval()) this.clear();
-  }
-
-  get reserved(): ServerConnection | undefined {
-    return this.#reservation?.server;
-  }
-
-  /** Returns false if the connection must be released instead. */
-  tryReserve(server: ServerConnection): boolean {
-    if (this.#reservation === undefined) return false;
-    this.#reserve(this.#reservation, server);
-    return true;
-  }
-
-  /** Separate from `tryReserve`, since a function with a closure allocates on each call. */
-  #reserve(reservation: Reservation, server: ServerConnection): void {
-    reservation.server = server;
-    reservation.deadline ??= this.#pool.now + RESERVATION_MS;
-    this.#pool.reserve(server, () => this.#expireReservation());
-  }
-
-  takeReserved(borrower: ConnectionRequest): ServerConnection | undefined {
-    const reservation = this.#reservation;
-    if (reservation?.server === undefined) return undefined;
-    const { server, deadline = Number.POSITIVE_INFINITY } = reservation;
-    const isCompatible =
-      server.state.canApply(borrower.settings) &&
-      server.compatibilityFor(borrower) !== "incompatible";
-    if (isCompatible && this.#pool.now < deadline && this.#pool.reservations.remove(server)) {
-      reservation.server = undefined;
-      return server;
-    }
-    this.#expireReservation();
-    return undefined;
-  }
-
-  #expireReservation(): void {
-    this.#setup.onReservationExpired();
-    this.endReservation();
-  }
-
-  endReservation(): void {
-    const server = this.#reservation?.server;
-    this.#reservation = undefined;
-    if (server !== undefined && this.#pool.reservations.remove(server)) this.#pool.release(server);
+    this.#acquireId = -1;
   }
 }

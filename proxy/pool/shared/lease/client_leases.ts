@@ -11,6 +11,7 @@ import { standbyView } from "../../../../core/failover/servers/standby_target.ts
 import type { StatementAnalysis } from "../../../../core/sql/analysis/analyze.ts";
 import type { StartupRequest } from "../../../auth/startup.ts";
 import type { ClientConnections, ClientState } from "../../../isolation/client_state.ts";
+import { describePin } from "../../../isolation/pin_reason.ts";
 import type { PoolLoad, PoolLoads } from "../../../routing/adaptive_balance.ts";
 import type { Backend } from "../../../server/backend.ts";
 import type { PooledConnections } from "../../../session/handler/ports.ts";
@@ -246,16 +247,18 @@ export class ClientLeases
     this.state.beforeStatement(analysis, sql, isAlone, isReplayable);
     for (const lease of this.#leases) {
       if (lease?.server === undefined || lease.isBusy) continue;
-      const { state: connection } = lease.server;
       // A pipelined statement follows on the connection that was chosen and set up for another.
-      const link = lease.setup.mustAcquireAgain(connection, analysis) && this.#idleLinkOf(lease);
+      const link =
+        lease.affinity.mustAcquireAgain(lease.server, analysis) && this.#idleLinkOf(lease);
       if (link && link.queue.size > 0) return "wait";
       if (link) this.inspectNow();
     }
     // A connection that is still acquired may hold the client's own sequence state.
     const primary = this.#leases[this.host.session.primaryLink.id];
-    if (primary?.server === undefined && primary?.setup.readsCurrval(analysis))
-      primary.affinity.beforeCurrval();
+    if (primary?.server === undefined && primary?.setup.readsCurrval(analysis)) {
+      primary.currvalPin.beforeCall();
+      if (primary.setup.beforeCurrval()) primary.affinity.clear();
+    }
     return undefined;
   }
 
@@ -268,7 +271,9 @@ export class ClientLeases
   }
 
   isCompatible({ id }: NodeLink): boolean {
-    return this.#leases[id]?.isCompatible !== false;
+    const lease = this.#leases[id];
+    if (lease?.server === undefined || lease.isBusy) return true;
+    return lease.affinity.mayStayOn(lease.server, lease.pool.now);
   }
 
   conflictOn({ id }: NodeLink): PgpoolError | undefined {
@@ -398,6 +403,15 @@ export class ClientLeases
     const nodes: NodeId[] = [];
     for (const lease of this.#leases) if (lease?.server !== undefined) nodes.push(lease.node);
     return nodes;
+  }
+
+  /** The reasons for all pins of the client, for SHOW. */
+  get pinReasons(): readonly string[] {
+    const { id, pinReason } = this.state;
+    const inPools = this.#leases.flatMap((lease) =>
+      [...(lease?.pool.connections.pins.reasonsOf(id) ?? [])].map(describePin),
+    );
+    return [...new Set(pinReason === undefined ? inPools : [pinReason, ...inPools])];
   }
 
   /** Called once a second. */

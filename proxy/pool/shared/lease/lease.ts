@@ -21,23 +21,20 @@ import type {
   RequestGuard,
   ResponseObserver,
 } from "../../../isolation/client_state.ts";
-import {
-  type Compatibility,
-  ConnectionSetup,
-  type SetupObserver,
-} from "../../../isolation/connection_setup.ts";
+import { ConnectionSetup, type SetupObserver } from "../../../isolation/connection_setup.ts";
 import type { ConnectionState } from "../../../isolation/connection_state.ts";
+import type { PinReason } from "../../../isolation/pin_reason.ts";
 import type { SessionSettings } from "../../../server/session_settings.ts";
 import type { NodeStatementLabel } from "../../../session/handler/ports.ts";
 import { flushMessage } from "../../../session/protocol/internal_messages.ts";
 import { cancelled } from "../../../session/protocol/messages.ts";
 import { type Conn, type ConnHandler, noopHandler } from "../../../transport/conn.ts";
 import type { Borrower } from "../borrower.ts";
-import { isAssignable } from "../connections/connection_choice.ts";
 import type { ServerConnection } from "../connections/server_connection.ts";
 import type { QueuePosition } from "../queue/queue_position.ts";
 import type { ServerPool } from "../server_pool.ts";
 import { Affinity } from "./affinity.ts";
+import { CurrvalPin } from "./currval_pin.ts";
 
 /** See `Listener`. */
 interface LeaseListener {
@@ -100,6 +97,7 @@ export class Lease implements Conn, Borrower, ConnHandler, ClientLease, SetupObs
   #state: LeaseState = "idle";
   readonly setup: ConnectionSetup;
   readonly affinity: Affinity;
+  readonly currvalPin: CurrvalPin;
   #guarded: RequestGuard | undefined;
   #observer: ResponseObserver | undefined;
   /** Data buffered until a connection is acquired. */
@@ -109,7 +107,6 @@ export class Lease implements Conn, Borrower, ConnHandler, ClientLease, SetupObs
   #closed = false;
   /** The connection that the server closed, if any. */
   lost: { readonly openedAt: number; readonly processId: number } | undefined;
-  readonly connectedAt = performance.now();
   readonly peer = noPeer;
   readonly tls = undefined;
 
@@ -119,7 +116,8 @@ export class Lease implements Conn, Borrower, ConnHandler, ClientLease, SetupObs
     this.#owner = owner;
     this.position = owner.position;
     this.setup = new ConnectionSetup(owner.state, node);
-    this.affinity = new Affinity(pool, this.setup);
+    this.affinity = new Affinity(owner.state, this.setup, pool.connections.pins);
+    this.currvalPin = new CurrvalPin(pool, this.setup);
   }
 
   get connection(): ConnectionState | undefined {
@@ -159,7 +157,14 @@ export class Lease implements Conn, Borrower, ConnHandler, ClientLease, SetupObs
   recordStatement(label: NodeStatementLabel, analysis: StatementAnalysis, sql: string): void {
     if (isBegin(analysis.statement) || analysis.multiStatement) this.setup.onBegin();
     if (label === "Parse") return;
-    this.affinity.record(analysis, sql, this.server);
+    const action = this.setup.onExecute(analysis, sql, this.connection);
+    if (action === "pin") this.currvalPin.expectCall();
+    else if (action === "unpin") this.currvalPin.end();
+  }
+
+  pin(reason: PinReason): void {
+    const { server, affinity } = this;
+    if (server) this.pool.connections.pins.add(server, { clientId: affinity.clientId, reason });
   }
 
   // ---------------------------------------------------------------- acquire
@@ -171,31 +176,6 @@ export class Lease implements Conn, Borrower, ConnHandler, ClientLease, SetupObs
   beforeStatement(analysis: StatementAnalysis, sql: string, isAlone: boolean): void {
     this.#owner.state.beforeStatement(analysis, sql, isAlone, false);
     this.setup.isInFastPathBlock = !isAlone;
-  }
-
-  compatibilityOf(connection: ConnectionState): Compatibility {
-    return this.setup.compatibilityOf(connection);
-  }
-
-  /** Whether the next statement should run on the acquired connection. */
-  get isCompatible(): boolean {
-    const { server, setup } = this;
-    if (server === undefined || this.isBusy) return true;
-    const compatibility = this.compatibilityOf(server.state);
-    // A block that started on any connection must not define a setting on one that others need without it.
-    if (!setup.defersChoice) return compatibility !== "incompatible";
-    const { now } = this.pool;
-    if (!isAssignable(compatibility, server, now)) return false;
-    if (setup.needsUndefinedSetting) server.neededAt = now;
-    return true;
-  }
-
-  get preferredAcquireId(): number | undefined {
-    return this.setup.prefersLastConnection ? this.affinity.acquireId : undefined;
-  }
-
-  get needsPreferred(): boolean {
-    return this.setup.needsLastConnection;
   }
 
   get queryId(): string | undefined {
@@ -224,8 +204,8 @@ export class Lease implements Conn, Borrower, ConnHandler, ClientLease, SetupObs
   evict(done: Promise<boolean>): void {
     const { session } = this.#owner.host;
     session.run(() => session.requests.evict?.(done));
-    // A connection that is reserved for currval() would stay with the evicted statement.
-    void done.then((isCanceled) => isCanceled && this.affinity.endReservation());
+    // A connection that is pinned for currval() would stay with the evicted statement.
+    void done.then((isCanceled) => isCanceled && this.currvalPin.end());
   }
 
   get awaitsBegin(): boolean {
@@ -254,7 +234,7 @@ export class Lease implements Conn, Borrower, ConnHandler, ClientLease, SetupObs
   #request(): void {
     const requests = this.#owner.host.activeSession?.requests;
     this.position.onRequest(requests?.transactionNumber ?? 0, requests?.inTransaction === true);
-    const server = this.affinity.takeReserved(this) ?? this.pool.tryAcquire(this);
+    const server = this.currvalPin.take(this) ?? this.pool.tryAcquire(this);
     if (server !== undefined) {
       this.#prepare(server);
       return;
@@ -402,7 +382,10 @@ export class Lease implements Conn, Borrower, ConnHandler, ClientLease, SetupObs
   /** Returns the connection to the pool. What the session has sent meanwhile goes to the next one. */
   release(): void {
     const server = this.#detachServer();
-    if (server !== undefined && (this.#closed || !this.affinity.tryReserve(server)))
+    if (
+      server !== undefined &&
+      (this.#closed || !this.currvalPin.tryKeep(server, this.affinity.clientId))
+    )
       this.pool.release(server);
     if (this.hasUnsent && !this.#closed) this.acquire();
   }
@@ -490,7 +473,7 @@ export class Lease implements Conn, Borrower, ConnHandler, ClientLease, SetupObs
     if (this.#closed) return;
     this.#closed = true;
     this.cancelWait();
-    this.affinity.endReservation();
+    this.currvalPin.end();
     this.handler.onClose(error);
   }
 
@@ -554,7 +537,7 @@ export class Lease implements Conn, Borrower, ConnHandler, ClientLease, SetupObs
     this.#closed = true;
     this.handler = noopHandler;
     this.cancelWait();
-    this.affinity.endReservation();
+    this.currvalPin.end();
     const { server } = this;
     if (server === undefined || this.isBusy) return; // released when the internal query completes
     const { session, monitors } = this.#owner.host;

@@ -62,7 +62,7 @@ export class LeasedBackend extends Backend {
 
   override get next(): Backend | undefined {
     const { lease } = this;
-    return (lease.server ?? lease.affinity.reserved ?? lease.pool.connections.peek(lease))?.backend;
+    return (lease.server ?? lease.currvalPin.server ?? lease.pool.connections.peek(lease))?.backend;
   }
 
   override get serverId(): string | undefined {

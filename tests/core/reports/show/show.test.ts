@@ -141,12 +141,13 @@ test("SHOW pool_processes shows which clients hold a shared connection, and why"
   const idle: PooledClientView = {
     ...{ pid: 600, database: "app", user: "bob", applicationName: "", host: "", port: "", tls: "" },
     ...{ connectedAt: waiting.startedAt, lastActivityAt: AT, idleSeconds: 0, mode: "transaction" },
-    ...{ status: "Idle", nodes: [], servers: [], statements: [], pinReason: undefined },
+    ...{ status: "Idle", nodes: [], servers: [], statements: [] },
+    ...{ pinReason: undefined, allPinReasons: [] },
   };
   const sharingClients = () => [
     idle,
     { ...idle, pid: 601, nodes: [nodeId(1)], status: "Idle in transaction" },
-    { ...idle, pid: 602, nodes: [nodeId(0)], pinReason: "LISTEN" },
+    { ...idle, pid: 602, nodes: [nodeId(0)], pinReason: "LISTEN", allPinReasons: ["LISTEN"] },
   ];
   expect(lines(show("pool_processes", { pooledClients: sharingClients }))).toEqual([
     ...lines(show("pool_processes")),

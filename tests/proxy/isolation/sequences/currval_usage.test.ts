@@ -7,8 +7,8 @@ test("calls are expected after a recent one, except for tables that never had an
   expect(expected()).toEqual([]);
   usage.onCall("orders", 0);
   expect(expected()).toEqual(["orders", "audit"]);
-  usage.onReservationExpired("orders");
-  usage.onReservationExpired("audit");
+  usage.onPinExpired("orders");
+  usage.onPinExpired("audit");
   usage.tick(599_000);
   expect(expected()).toEqual(["orders"]);
   usage.tick(600_000);

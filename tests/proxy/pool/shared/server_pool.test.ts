@@ -3,8 +3,11 @@ import { expect, test } from "bun:test";
 import { BackendRefused } from "../../../../core/auth/client.ts";
 import { errorResponse } from "../../../../core/wire/backend.ts";
 import type { Borrower } from "../../../../proxy/pool/shared/borrower.ts";
-import { RESERVATION_MS } from "../../../../proxy/pool/shared/connections/reservations.ts";
-import { ServerConnection } from "../../../../proxy/pool/shared/connections/server_connection.ts";
+import {
+  type ClientAffinity,
+  ServerConnection,
+} from "../../../../proxy/pool/shared/connections/server_connection.ts";
+import { CURRVAL_PIN_MS } from "../../../../proxy/pool/shared/lease/currval_pin.ts";
 import type { PoolLimits } from "../../../../proxy/pool/shared/pool_limits.ts";
 import { AcquireTimeout } from "../../../../proxy/pool/shared/queue/acquire_errors.ts";
 import { ServerPool } from "../../../../proxy/pool/shared/server_pool.ts";
@@ -88,6 +91,15 @@ class Client implements Borrower {
   }
 }
 
+const clientWith = (own: Partial<ClientAffinity>) =>
+  Object.assign(new Client(), {
+    affinity: {
+      ...{ clientId: 1, connectedAt: 0, preferredAcquireId: undefined, needsPreferred: false },
+      compatibilityOf: () => "compatible" as const,
+      ...own,
+    },
+  });
+
 /** Completes all pending connection attempts. */
 const settle = () => new Promise((resolve) => setImmediate(resolve));
 
@@ -119,9 +131,9 @@ async function incompatibleClientOf({ pool }: Fixture, count: number) {
   await settle();
   const incompatible = clients.map(({ server }) => server as ServerConnection);
   for (const server of incompatible) pool.release(server);
-  const compatibilityOf = (state: object) =>
-    incompatible.some((each) => each.state === state) ? "incompatible" : "compatible";
-  return { incompatible, client: Object.assign(new Client(), { connectedAt: 0, compatibilityOf }) };
+  const compatibilityOf = (server: ServerConnection) =>
+    incompatible.includes(server) ? "incompatible" : "compatible";
+  return { incompatible, client: clientWith({ compatibilityOf }) };
 }
 
 test.each([1, 4])("a pool of %d replaces one incompatible connection", async (size) => {
@@ -204,7 +216,7 @@ test("waiters with priority go first, and alternate with the others", async () =
   }
 });
 
-test("an expired reservation is not repeated until the client calls lastval()", async () => {
+test("an expired pin is not repeated until the client calls lastval()", async () => {
   const fixture = new Fixture({ size: 1 });
   const { pool } = fixture;
   const first = new Client().ask(pool);
@@ -214,18 +226,63 @@ test("an expired reservation is not repeated until the client calls lastval()", 
   leases.state.pool.nodeOf(primary).currvalUsage.onCall("events", fixture.now);
   const { lease } = leases.open(primary);
   const run = (sql: string) => lease.recordStatement("", parser.analysis(sql), sql);
-  const isReservedAfterInsert = (table: string) => {
-    fixture.now += RESERVATION_MS;
+  const isPinnedAfterInsert = (table: string) => {
+    fixture.now += CURRVAL_PIN_MS;
     expect(lease.acquire()).toBe(true);
     run(`INSERT INTO ${table} VALUES (1)`);
     lease.release();
     return pool.connections.idleCount === 0;
   };
-  expect(["events", "events", "orders"].map(isReservedAfterInsert)).toEqual([true, false, true]);
-  lease.affinity.beforeCurrval();
+  expect(["events", "events", "orders"].map(isPinnedAfterInsert)).toEqual([true, false, true]);
+  lease.currvalPin.beforeCall();
+  lease.setup.beforeCurrval();
   run("SELECT lastval()");
-  expect(isReservedAfterInsert("events")).toBe(true);
+  expect(isPinnedAfterInsert("events")).toBe(true);
   lease.end();
+});
+
+/** A client needs its last connection for currval(), but an internal query holds it. */
+async function pinnedWaiter() {
+  const fixture = new Fixture({ size: 1 });
+  const { pool } = fixture;
+  const internal = Object.assign(new Client(), { isInternal: true }).ask(pool);
+  await settle();
+  const server = internal.server as ServerConnection;
+  server.acquireId = 7;
+  const earlier = new Client().ask(pool);
+  const client = clientWith({ preferredAcquireId: 7, needsPreferred: true }).ask(pool);
+  expect([...pool.connections.pins.reasonsOf(1)]).toEqual(["currval"]);
+  return { pool, server, earlier, client };
+}
+
+test("a pinned connection passes from an internal query to its client, ahead of the queue", async () => {
+  const { pool, server, earlier, client } = await pinnedWaiter();
+  pool.release(server);
+  expect([client.server === server, earlier.server]).toEqual([true, undefined]);
+  expect([...pool.connections.pins.reasonsOf(1)]).toEqual([]);
+});
+
+test("canceling the wait removes the pin", async () => {
+  const { pool, server, earlier, client } = await pinnedWaiter();
+  pool.cancelWait(client);
+  pool.release(server);
+  expect([client.server, earlier.server === server]).toEqual([undefined, true]);
+});
+
+test("a client joins the queue when its pinned connection is closed", async () => {
+  const { pool, server, earlier, client } = await pinnedWaiter();
+  pool.closer.drop(server);
+  await settle();
+  pool.release(earlier.server as ServerConnection);
+  expect(client.server).toBe(earlier.server as ServerConnection);
+});
+
+test("a client is served when a login replaces its pinned connection", async () => {
+  const { pool, server, client } = await pinnedWaiter();
+  const opened = new ServerConnection({ ...server.backend } as Backend, undefined, 0);
+  pool.growth.replace(server, opened);
+  pool.release(opened);
+  expect(client.server).toBe(opened);
 });
 
 test("a client without a connection may get one to a server that was restarted", async () => {
@@ -546,8 +603,8 @@ test("waiters are served after temp_buffers rules out the last idle connection",
   const [last, ...leased] = holders.map(({ server }) => server as ServerConnection);
   const { state, backend } = last as ServerConnection;
   const incompatibleWith = (states: readonly object[]) =>
-    Object.assign(new Client(), {
-      compatibilityOf: (each: object) => (states.includes(each) ? "incompatible" : "compatible"),
+    clientWith({
+      compatibilityOf: (each) => (states.includes(each.state) ? "incompatible" : "compatible"),
     }).ask(pool);
   const states = leased.map((each) => each.state);
   const waiters = [incompatibleWith([state, ...states]), incompatibleWith(states)];

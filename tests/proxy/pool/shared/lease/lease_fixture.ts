@@ -4,6 +4,7 @@ import type { PgpoolError } from "../../../../../core/base/errors.ts";
 import { type NodeId, nodeId } from "../../../../../core/base/state.ts";
 import { PoolState } from "../../../../../proxy/isolation/pool_state.ts";
 import { OpenFailures } from "../../../../../proxy/pool/shared/connections/open_failures.ts";
+import { Pins } from "../../../../../proxy/pool/shared/connections/pins.ts";
 import type { ServerConnection } from "../../../../../proxy/pool/shared/connections/server_connection.ts";
 import { ClientLeases } from "../../../../../proxy/pool/shared/lease/client_leases.ts";
 import { noSettings } from "../../../../../proxy/server/session_settings.ts";
@@ -60,6 +61,7 @@ export class LeaseFixture {
     const pools = this.servers.map(({ connection }) => ({
       tryAcquire: () => connection,
       release: ({ isOutdated }: ServerConnection) => this.releases.push(!isOutdated),
+      connections: { pins: new Pins() },
       closer: { drop() {} },
       waiters: { count: 0 },
       openFailures: new OpenFailures(),

@@ -1,7 +1,7 @@
 import { expect, test } from "bun:test";
 import { nodeId } from "../../../../../core/base/state.ts";
 import type { StateChange } from "../../../../../proxy/isolation/client_state.ts";
-import type { PinReason } from "../../../../../proxy/isolation/inspection/pin_reason.ts";
+import type { PinReason } from "../../../../../proxy/isolation/pin_reason.ts";
 import {
   decideRelease,
   type ReleaseDecision,

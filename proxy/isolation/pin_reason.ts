@@ -1,5 +1,5 @@
 /** Why a connection is pinned. Code compares the identifiers; the descriptions are only displayed. */
-import { COMPUTED_SETTING_PIN, TOO_MANY_SETTINGS_PIN } from "../../../core/reports/advice/pins.ts";
+import { COMPUTED_SETTING_PIN, TOO_MANY_SETTINGS_PIN } from "../../core/reports/advice/pins.ts";
 
 const descriptions = {
   temporary_objects: "temporary table",
@@ -16,6 +16,9 @@ const descriptions = {
   memory_state: "extension state",
   prepared_statement: "PREPARE",
   unreadable_code: "stored code that cannot be read",
+  // The pool sets these on a connection. An inspection finds the others.
+  currval: "currval() or lastval()",
+  process_id: "process ID",
 } as const;
 
 /** A function that creates untracked state, or such state and the stored code that created it. */
