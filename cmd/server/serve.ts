@@ -461,7 +461,7 @@ class Server {
       drain: (nodes, timeoutMs) => allClients.drain(nodes, timeoutMs),
     });
     await predecessor?.takeControl(config);
-    predecessor?.compareServers(config, primaryStore);
+    predecessor?.compareServers(config);
     cluster.loadStatus(this.#options.discardStatus);
     const otherProcesses: Pick<ClientServiceDeps, "cancelElsewhere" | "onDdl" | "onPoolEffects"> = {
       cancelElsewhere: async (key) => (await predecessor?.cancel(key)) === true,

@@ -4,7 +4,6 @@ import { ConfigError } from "../base/errors.ts";
 import { ConfigFileError, type Setting } from "./conf_file.ts";
 import { RENAMED } from "./legacy.ts";
 import { findParam } from "./parameters/params.ts";
-import { isRemoved } from "./removed.ts";
 import { suggestParameter } from "./suggestions.ts";
 
 export type Environment = Readonly<Record<string, string | undefined>>;
@@ -52,11 +51,8 @@ export function resolveOverrides(
   };
 }
 
-/** A removed parameter counts, so that it gets the same error as in the file. */
 const isKnown = ({ name }: Setting): boolean =>
-  isRemoved(name) ||
-  findParam(name) !== undefined ||
-  findParam(name.replace(/\d+$/, ""))?.perNode !== undefined;
+  findParam(name) !== undefined || findParam(name.replace(/\d+$/, ""))?.perNode !== undefined;
 
 function unknownParameter(setting: Setting): ConfigFileError {
   const suggestion = suggestParameter(setting.name);

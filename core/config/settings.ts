@@ -14,7 +14,6 @@ import { type Context, INDEX_MAX, type ParamDef, type Value } from "./parameters
 import { findParam, type ParamName, params } from "./parameters/params.ts";
 import { isPoolModeList, parsePoolModes } from "./pool_modes.ts";
 import { isRedirectList, parseRedirects } from "./redirect.ts";
-import { rejectRemoved } from "./removed.ts";
 import { initialValue, parseValue, type ValueWarning } from "./value.ts";
 
 export type SettingEntry = {
@@ -100,7 +99,6 @@ export type Assignment = {
 export function readSetting(setting: Setting): Assignment | "unknown" {
   const { name, value: text, file, line } = setting;
   try {
-    rejectRemoved(name);
     const target = targetOf(name);
     if (target === undefined) return "unknown";
     const { value, warnings } = parseValue(name, target.row, text);

@@ -124,10 +124,8 @@ async function readDetectionMs(pgpool: Pgpool): Promise<number> {
   const setting = (name: string) => Number(values.get(`health_check_${name}`) ?? 0);
   const retry = setting("retry_delay") + setting("timeout");
   const byCount = setting("timeout") + setting("max_retries") * retry;
-  // SHOW pool_status omits this parameter, and version 0.5 lacks it.
-  const [row] = await pgpool
-    .sql("PGPOOL SHOW health_check_retry_timeout", "postgres")
-    .catch(() => []);
+  // SHOW pool_status omits this parameter.
+  const [row] = await pgpool.sql("PGPOOL SHOW health_check_retry_timeout", "postgres");
   const limit = Number.parseInt(Object.values(row ?? {})[0] ?? "0", 10);
   const byTime = limit > 0 ? limit + retry : Infinity;
   return 1000 * (setting("period") + Math.min(byCount, byTime));

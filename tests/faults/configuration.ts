@@ -52,18 +52,14 @@ export const connectionUrl = (hosts: readonly (Postgres | Pgpool)[], password: s
 
 export async function configurePgpools(deployment: Deployment): Promise<void> {
   const { executable, topology, servers, nodes, etcdEndpoints, overrides } = deployment;
-  const hasPgpoolsOption = (await mustRun([executable, "init", "--help"])).includes("--pgpools");
-  const clusterOptions = hasPgpoolsOption
-    ? [
-        `--pgpools=${nodes.map(({ pgpool }) => pgpool.host).join()}`,
-        ...(etcdEndpoints === undefined ? [] : [`--etcd=${etcdEndpoints}`]),
-      ]
-    : setOptions(manualClusterConfig(deployment));
+  const clusterOptions = [
+    `--pgpools=${nodes.map(({ pgpool }) => pgpool.host).join()}`,
+    ...(etcdEndpoints === undefined ? [] : [`--etcd=${etcdEndpoints}`]),
+  ];
   const configure = async (node: WatchdogNode) => {
     const { dir } = node.pgpool;
     // init never overwrites a file.
     for (const name of readdirSync(dir)) rmSync(join(dir, name));
-    if (!hasPgpoolsOption) writeFileSync(join(dir, "pgpool_node_id"), String(node.id));
     await mustRun([
       executable,
       ...["init", "--failover", "-d", dir, ...clusterOptions],
@@ -89,19 +85,3 @@ const addressesAndPaths = ({ pgpool: { host, port, pcpPort, dir } }: WatchdogNod
   pcp_socket_dir: dir,
   wd_ipc_socket_dir: dir,
 });
-
-/** For version 0.5, whose init configures only one pgpool. */
-const manualClusterConfig = ({ nodes, etcdEndpoints }: Deployment): Config =>
-  Object.assign(
-    { use_watchdog: true },
-    etcdEndpoints !== undefined && { wd_store: "etcd", wd_etcd_endpoints: etcdEndpoints },
-    ...nodes.map(({ id, pgpool: { host, port }, wdPort, heartbeatPort }) => ({
-      [`hostname${id}`]: host,
-      [`wd_port${id}`]: wdPort,
-      [`pgpool_port${id}`]: port,
-      ...(etcdEndpoints === undefined && {
-        [`heartbeat_hostname${id}`]: host,
-        [`heartbeat_port${id}`]: heartbeatPort,
-      }),
-    })),
-  );

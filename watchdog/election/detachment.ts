@@ -1,6 +1,6 @@
 /**
  * Before a promotion, the leader notifies its peers that it detached the primary. It sends an
- * unsolicited backend status, which Pgpool-II and earlier releases ignore. A standby responds with
+ * unsolicited backend status, which Pgpool-II ignores. A standby responds with
  * ACCEPT once it has stopped using that backend.
  */
 

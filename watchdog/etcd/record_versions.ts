@@ -10,7 +10,7 @@ import {
 export const versionSchema = z.object({ value: z.string(), modified: z.int() });
 export type RecordVersion = z.infer<typeof versionSchema>;
 
-/** pgpool 0.5 ignores this field, and does not write it. */
+/** A record that pgpool 0.5 stored has no serial. */
 function serialOf(version: RecordVersion | undefined): number | undefined {
   try {
     return z.object({ serial: z.int() }).parse(JSON.parse(version?.value ?? "")).serial;

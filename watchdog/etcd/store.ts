@@ -107,8 +107,8 @@ export type DetachAckRecord = { readonly revision: number };
 export type ObserverRecord = { readonly nodeName: string; readonly revision: number };
 /** An approved failover for the leader to execute. */
 export type TaskRecord = {
-  /** The proposal key; undefined in records from earlier releases. */
-  readonly question?: string;
+  /** The proposal key. */
+  readonly question: string;
   readonly name: FailoverFunction;
   readonly nodes: readonly number[];
   readonly flags: number;
@@ -164,7 +164,7 @@ const SCHEMAS = {
   informed: z.looseObject({ revision: z.int() }),
   observers: z.looseObject({ nodeName: z.string(), revision: z.int() }),
   votes: proposal.extend({ voters: integers, since: z.number() }),
-  orders: proposal.extend({ question: z.string().exactOptional(), requestedBy: z.int() }),
+  orders: proposal.extend({ question: z.string(), requestedBy: z.int() }),
   commands: z.looseObject({
     by: z.int(),
     name: z.string(),

@@ -27,8 +27,7 @@ const respond = (step: Step, client: number, result: FailoverResult): void =>
 
 /**
  * The key includes each backend's change counter, so the same request after a detach or attach is a
- * new proposal. For an unchanged backend it matches the key of earlier releases, which have no
- * counter, so their votes and ours add up.
+ * new proposal. A counter of 0 is omitted. Members of all releases must compute the same key.
  */
 function proposalKey({ node, isLeader }: Step, { name, nodes }: ProposalTarget): string {
   const changes = isLeader ? node.changes : (node.store?.backends?.changes ?? []);
@@ -54,7 +53,7 @@ export function trackAges(step: Step, store: Store, lastReadAt: number, complete
   const ages = new Map<string, number>();
   for (const { key } of store.commands) ages.set(key, before.get(key) ?? lastReadAt);
   for (const { key } of store.votes) ages.set(key, before.get(key) ?? newVotesAt);
-  for (const { key, question = "" } of [...store.orders, ...node.doubtful, ...taken]) {
+  for (const { key, question } of [...store.orders, ...node.doubtful, ...taken]) {
     ages.set(key, before.get(key) ?? before.get(KEYS.votes(question)) ?? newVotesAt);
   }
   node.seen = [...ages].map(([key, at]) => ({ key, at }));
@@ -203,14 +202,12 @@ export function onClaimResult(
  * the pgpools vote again.
  */
 function executeTask(step: Step, order: Versioned<TaskRecord>): void {
-  const { name, nodes, flags, requestedBy, question, modified } = order;
+  const { name, nodes, flags, requestedBy, question } = order;
   if (isExpired(step, order)) {
     step.log("LOG", `the votes on ${name} of pgpool node ${requestedBy} are too old`);
     return;
   }
-  const isOutdated =
-    question === undefined ? modified < step.node.adopted : question !== proposalKey(step, order);
-  if (isOutdated) return;
+  if (question !== proposalKey(step, order)) return;
   const all = flags | REQUEST_FLAGS.watchdog;
   step.emit({ kind: "failover", name, nodes, flags: all, requestedBy });
 }

@@ -29,7 +29,7 @@ const POLL_INTERVAL_MS = 1000;
 /** The initial backoff is short, since the leader may just have been upgraded. */
 const REDIAL_MS = 25;
 /**
- * Maximum backoff by the phase reached. Pgpool-II and earlier releases disconnect, and may log each
+ * Maximum backoff by the phase reached. Pgpool-II disconnects, and may log each
  * attempt.
  */
 const REDIAL_MS_MAX = { dialling: 1000, introduced: 5000, admitted: REDIAL_MS } as const;

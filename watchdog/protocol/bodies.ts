@@ -185,7 +185,7 @@ export const REQUEST_FLAGS = {
   update: 8,
   /** A switchover by promotion, since 4.3. */
   promote: 16,
-  /** An operator is waiting for the result. Pgpool-II and earlier releases ignore it. */
+  /** An operator is waiting for the result. Pgpool-II ignores it. */
   operator: 64,
   /** A switchover may empty unlogged tables. Pgpool-II and earlier releases ignore it. */
   force: 128,
@@ -283,7 +283,7 @@ export type BackendStatus = {
   /** -1 if none, -2 if not yet searched for. */
   readonly primary: number;
   readonly nodeName: string;
-  /** Set during the failover of the primary. Pgpool-II and earlier releases neither send nor read it. */
+  /** Set during the failover of the primary. Pgpool-II neither sends nor reads it. */
   readonly detached?: DetachedPrimary;
   /** Set instead when that failover has ended without a primary, while the leader still searches for one. */
   readonly unreplaced?: DetachedPrimary;

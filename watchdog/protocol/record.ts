@@ -1,4 +1,4 @@
-/** The messages that replicate the record of `synchronous_mode`. Pgpool-II and earlier releases ignore them. */
+/** The messages that replicate the record of `synchronous_mode`. Pgpool-II ignores them. */
 
 import { z } from "zod";
 

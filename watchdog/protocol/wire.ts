@@ -73,7 +73,7 @@ export type Service = (typeof SERVICE_BYTES)[keyof typeof SERVICE_BYTES];
 export type WatchdogMessage =
   | { readonly kind: BodylessKind }
   | { readonly kind: "add_node" | "node_info"; readonly info: NodeInfo }
-  /** An observer sends this instead of ADD NODE. Pgpool-II and earlier releases disconnect. */
+  /** An observer sends this instead of ADD NODE. Pgpool-II disconnects. */
   | { readonly kind: "observe"; readonly info: NodeInfo }
   | { readonly kind: "record"; readonly record: RecordMessage }
   | { readonly kind: "beacon"; readonly beacon: Beacon }

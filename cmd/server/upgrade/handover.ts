@@ -84,10 +84,9 @@ export type InheritedState = {
   readonly channel: number;
   readonly sockets: readonly SharedSocket[];
   /** The databases that an operator has disabled. */
-  readonly disabled?: readonly string[];
-  /** Absent before 0.6.0, which identifies the releases that cannot be upgraded online. */
-  readonly blocks?: readonly StatementBlock[];
-  /** Absent in 0.6.0. */
+  readonly disabled: readonly string[];
+  readonly blocks: readonly StatementBlock[];
+  /** Absent if the old process is too old to be upgraded online. */
   readonly addresses?: ServerAddresses;
 };
 
@@ -96,8 +95,8 @@ export type InheritedState = {
 const inheritedState = z.object({
   channel: z.int(),
   sockets: z.array(z.object({ name: z.string(), descriptor: z.int() })),
-  disabled: z.array(z.string()).exactOptional(),
-  blocks: z.array(statementBlockSchema).exactOptional(),
+  disabled: z.array(z.string()).default([]),
+  blocks: z.array(statementBlockSchema).default([]),
   addresses: z.record(z.string(), z.string()).exactOptional(),
 });
 

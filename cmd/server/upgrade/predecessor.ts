@@ -14,10 +14,8 @@ import {
   type ServerAddresses,
   serverAddresses,
 } from "../../../core/config/server_move.ts";
-import { parsePrimaryRecord, serverOf } from "../../../core/failover/primary/primary_record.ts";
 import type { StatementBlock } from "../../../core/reports/console/statement_blocks.ts";
 import type { ControlPlane } from "../../../proxy/failover/control_plane.ts";
-import type { StatusStore } from "../../../proxy/failover/controller.ts";
 import { CANCEL_TIMEOUT_MS, type CancelKey } from "../../../proxy/server/cancel_keys.ts";
 import type { InheritedSockets, SharedSocket } from "../../../proxy/transport/conn.ts";
 import { summaryOf, viewOf } from "../../../watchdog/election/requests.ts";
@@ -66,7 +64,6 @@ export class Predecessor {
   readonly #accept: () => void;
   readonly #exited = Promise.withResolvers<void>();
   readonly #nodeResponse = Promise.withResolvers<UpgradeMessage>();
-  readonly #isSupported: boolean;
   /** The addresses that the old process is known to use. */
   #addresses: ServerAddresses | undefined;
   #usesOtherServers = false;
@@ -88,11 +85,10 @@ export class Predecessor {
     return this.#exited.promise;
   }
 
-  private constructor({ sockets, disabled = [], blocks, addresses }: InheritedState) {
+  private constructor({ sockets, disabled, blocks, addresses }: InheritedState) {
     this.#addresses = addresses;
-    this.#isSupported = blocks !== undefined;
     this.disabled = disabled;
-    this.blocks = blocks ?? [];
+    this.blocks = blocks;
     const unclaimed = new Map(sockets.map(({ name, descriptor }) => [name, descriptor]));
     const { promise: mayAccept, resolve } = Promise.withResolvers<void>();
     let areTheirs = true;
@@ -208,7 +204,7 @@ export class Predecessor {
    * @throws PgpoolError when this process cannot take over now
    */
   async takeControl({ backend_clustering_mode: mode, use_watchdog }: Config): Promise<void> {
-    if (!this.#isSupported) throw new PgpoolError(unsupportedRelease);
+    if (this.#addresses === undefined) throw new PgpoolError(unsupportedRelease);
     if (mode === "snapshot_isolation") throw new PgpoolError(needsOneProcess);
     if (use_watchdog) return;
     // Nothing would release the virtual IP of a membership that was handed over.
@@ -229,13 +225,7 @@ export class Predecessor {
   }
 
   /** Finds out whether the old process uses other servers than this one will. */
-  compareServers(config: Config, primaryStore: StatusStore | undefined): void {
-    // 0.6.0 reports no addresses, so only its record of the primary can show a change.
-    if (this.#addresses === undefined) this.#usesOtherServers = lacksPrimary(config, primaryStore);
-    this.#compareAddresses(config);
-  }
-
-  #compareAddresses(config: Config): void {
+  compareServers(config: Config): void {
     const addresses = serverAddresses(config);
     const moved = movedDatabases(this.#addresses ?? {}, addresses);
     if (moved === "all") this.#usesOtherServers = true;
@@ -245,7 +235,7 @@ export class Predecessor {
 
   /** Passes on a reload. The old process may reject the files, so it cannot follow a new address. */
   reload(config: Config): void {
-    this.#compareAddresses(config);
+    this.compareServers(config);
     this.#reloadOrDisconnect();
   }
 
@@ -339,21 +329,8 @@ function statusKind(state: ClusterState): "servers" | "primary_lost" | undefined
   return state.lostPrimary === undefined ? undefined : "primary_lost";
 }
 
-/** Whether the configuration lacks the address in pgpool_primary. */
-function lacksPrimary(config: Config, store: StatusStore | undefined): boolean {
-  const { backends, backend_clustering_mode: mode, cluster_source: source } = config;
-  // Other modes do not maintain the file.
-  if (mode !== "streaming_replication" || source !== "static") return false;
-  try {
-    const { server } = parsePrimaryRecord(new TextDecoder().decode(store?.read()));
-    return server !== undefined && !backends.map(serverOf).includes(server);
-  } catch {
-    return false; // `LastPrimary` reports an unusable file
-  }
-}
-
 const unsupportedRelease =
-  "online upgrade requires a running pgpool of version 0.6.0 or later: restart pgpool, or upgrade to 0.6.0 first";
+  "online upgrade requires a running pgpool of version 0.7.0 or later: restart pgpool, or upgrade to 0.7.0 first";
 const needsWatchdog = "an online upgrade cannot turn off use_watchdog: restart pgpool";
 const needsOneProcess =
   "snapshot isolation holds only among the clients of one process: restart pgpool";

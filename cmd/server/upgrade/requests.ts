@@ -29,8 +29,8 @@ export type UpgradeResponse = z.infer<typeof upgradeResponse>;
 /** The request file. `pgpool upgrade` creates it, and the server adds its response. */
 export const upgradeRequest = z.object({
   program: z.object({ file: z.string(), args: z.array(z.string()).readonly() }),
-  /** Of the program. Absent up to 0.6.0. */
-  version: z.string().optional(),
+  /** Of the program. A request without it comes from a release that cannot take over. */
+  version: z.string(),
   answer: upgradeResponse.optional(),
 });
 export type UpgradeRequest = z.infer<typeof upgradeRequest>;
@@ -145,7 +145,6 @@ export class UpgradeRequests {
         // `pgpool upgrade` was interrupted and has removed the file.
       }
     };
-    if (request.version === undefined) return answer({ kind: "failed", why: noDowngrade });
     const sockets = this.#server.sockets();
     const blocker = this.#inProgress ? "another upgrade is in progress" : this.#blocker;
     if (blocker !== undefined) return answer({ kind: "failed", why: blocker });
@@ -249,8 +248,6 @@ export class UpgradeRequests {
   }
 }
 
-/** Such a process would neither forward commands to this one, nor take failover control from it. */
-const noDowngrade = "a downgrade to version 0.6.0 or earlier requires a restart";
 const needsKernel = "socket handover requires Linux and transport = kernel";
 
 /** Undefined when another user may have written the request, since it names a program to run. */

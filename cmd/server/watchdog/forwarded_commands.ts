@@ -70,8 +70,8 @@ export class ForwardedCommands {
   }
 
   /**
-   * Waits until the effect is visible on this pgpool. Pgpool-II and earlier releases report no result, so
-   * their refusal shows only as a timeout.
+   * Waits until the effect is visible on this pgpool. Pgpool-II reports no result, so
+   * its refusal shows only as a timeout.
    */
   async awaitLeader(
     cluster: CurrentControlPlane,

@@ -75,10 +75,10 @@ describe("the status", () => {
     expect([theirs.version, theirs.summary]).toEqual([undefined, undefined]);
     expect(screenText(theirs, { now: () => at * 1000, colors: false })).not.toContain("events");
   });
-  test("of 0.6.0 has its nodes and version, and says what is missing", () => {
-    const older = statusOf(nodes, processes, ["0.6.0", String(at), "raw", "{}"]);
-    const text = screenText(older, { now: () => at * 1000, colors: false });
-    expect(text).toMatch(/^pgpool 0\.6\.0 .*db:5432.*not shown: .* another version\n$/s);
+  test("of another version has its nodes and version, and says what is missing", () => {
+    const other = statusOf(nodes, processes, ["9.0.0", String(at), "raw", "{}"]);
+    const text = screenText(other, { now: () => at * 1000, colors: false });
+    expect(text).toMatch(/^pgpool 9\.0\.0 .*db:5432.*not shown: .* another version\n$/s);
   });
   test("has the statistics of the query cache", () => {
     const cache = () => ({

@@ -496,55 +496,21 @@ test("a leader does not run a failover agreed before it was paused", () => {
   expect(fixture.of("answer")).toEqual([{ kind: "answer", client: 9, answer: response }]);
 });
 
-describe("with older versions that have no backend change counter", () => {
-  const name = "DEGENERATE_BACKEND_REQUEST";
-  const order = { name, nodes: [1], flags: 0, requestedBy: 2 };
-  const call = { ...NO_SECRETS, name, flags: 0, nodes: [1] };
+test("a leader continues from a stored status without change counters", () => {
   const over = { kind: "failover_indication", begins: false } as const;
-
-  test("their votes and ours add up", () => {
-    const { fixture, put } = following();
-    put(`votes/${name}:1`, { name, nodes: [1], flags: 0, voters: [1], since: 0 });
-    fixture.wait(3);
-    fixture.on({ kind: "ask", client: 9, command: { kind: "failover", call } });
-    const response = { kind: "failover_result", result: "WILL_BE_DONE" } as const;
-    expect(fixture.wait(1).of("answer")).toEqual([{ kind: "answer", client: 9, answer: response }]);
-  });
-
-  test("a leader continues from what the last one of them has written", () => {
-    const { fixture, put, lease } = following();
-    put("backends", { statuses: [2, 3], primary: 0, nodeName: "n1" });
-    fixture.wait(3);
-    const request = { ...NO_SECRETS, type: "BackendStatus" };
-    fixture.on({ kind: "ask", client: 9, command: { kind: "leader_data", request } });
-    fixture.wait(1).on(seeing([2, 3]));
-    fixture.etcd.revoke(lease);
-    expect(fixture.wait(4).member.state).toBe("LEADER");
-    fixture.on({ kind: "ask", client: 9, command: over });
-    fixture.wait(1).on(seeing([2, 1]));
-    fixture.on({ kind: "ask", client: 9, command: over });
-    const { backends } = fixture.wait(1).member.store ?? {};
-    expect(backends).toMatchObject({ statuses: [2, 1], changes: [0, 1] });
-  });
-
-  test.each([
-    ["carries out what they have agreed on", false, 1],
-    ["does not, when a backend has changed since", true, 0],
-  ])("a leader %s", (_, isOutdated, failovers) => {
-    const { fixture, attach } = attachingAgain();
-    attach();
-    fixture.on({ kind: "ask", client: 9, command: over });
-    fixture.wait(5);
-    const put = { kind: "put", key: "orders/2", value: JSON.stringify(order), lease: undefined };
-    fixture.etcd.responseTo({ kind: "write", conditions: [], changes: [put as never] });
-    if (isOutdated) {
-      attach();
-      fixture.on({ kind: "ask", client: 9, command: over });
-    }
-    fixture.wait(5);
-    expect(fixture.etcd.has("orders/2")).toBe(false);
-    expect(fixture.of("failover")).toHaveLength(failovers);
-  });
+  const { fixture, put, lease } = following();
+  put("backends", { statuses: [2, 3], primary: 0, nodeName: "n1" });
+  fixture.wait(3);
+  const request = { ...NO_SECRETS, type: "BackendStatus" };
+  fixture.on({ kind: "ask", client: 9, command: { kind: "leader_data", request } });
+  fixture.wait(1).on(seeing([2, 3]));
+  fixture.etcd.revoke(lease);
+  expect(fixture.wait(4).member.state).toBe("LEADER");
+  fixture.on({ kind: "ask", client: 9, command: over });
+  fixture.wait(1).on(seeing([2, 1]));
+  fixture.on({ kind: "ask", client: 9, command: over });
+  const { backends } = fixture.wait(1).member.store ?? {};
+  expect(backends).toMatchObject({ statuses: [2, 1], changes: [0, 1] });
 });
 
 describe("handover to another process", () => {

@@ -10,8 +10,8 @@ import type { Config } from "../../../../core/config/schema.ts";
 import { socketPair } from "../../../../proxy/transport/kernel/pair.ts";
 
 const config = { backend_clustering_mode: "streaming_replication", use_watchdog: false } as Config;
-const version5 = { disabled: [], orders: ["act", "drain", "cancel"], givesUpCharge: true };
-const version6 = { ...version5, orders: [...version5.orders, "blocks"], blocks: [] };
+const version6 = { disabled: [], blocks: [] };
+const version7 = { ...version6, addresses: {} };
 
 /** Runs the startup of a new process, and returns the messages that the old one receives. */
 async function upgradeFrom(state: object): Promise<readonly UpgradeMessage[]> {
@@ -39,15 +39,15 @@ async function upgradeFrom(state: object): Promise<readonly UpgradeMessage[]> {
 
 const linuxTest = test.skipIf(process.platform !== "linux");
 
-linuxTest("takes over from 0.6.0", async () => {
-  expect(await upgradeFrom(version6)).toEqual([{ kind: "node_wanted" }, { kind: "started" }]);
+linuxTest("takes over from 0.7.0", async () => {
+  expect(await upgradeFrom(version7)).toEqual([{ kind: "node_wanted" }, { kind: "started" }]);
 });
 
-linuxTest.each([version5, {}])(
+linuxTest.each([version6, {}])(
   "refuses an older release before it takes control: %j",
   async (state) => {
     const why = expect.stringMatching(
-      /0\.6\.0 or later: restart pgpool, or upgrade to 0\.6\.0 first/,
+      /0\.7\.0 or later: restart pgpool, or upgrade to 0\.7\.0 first/,
     );
     expect(await upgradeFrom(state)).toEqual([{ kind: "failed", why }]);
   },
