@@ -16,11 +16,10 @@ import {
   statfsSync,
   writeFileSync,
 } from "node:fs";
-import { tmpdir, totalmem } from "node:os";
-import { delimiter, join } from "node:path";
+import { cpus, tmpdir, totalmem } from "node:os";
+import { basename, delimiter, join } from "node:path";
 import {
   afterRetry,
-  type Counts,
   describeRetry,
   failure,
   readReport,
@@ -28,6 +27,7 @@ import {
   type StepResult,
   totals,
 } from "./report.ts";
+import { idleMs, startScheduler } from "./scheduler.ts";
 import { bunSocketFiles, isRetryable, poolLimitFiles, quickFiles, workerFiles } from "./tiers.ts";
 
 type Step = {
@@ -53,7 +53,6 @@ const mustNotSkip = PGPOOL_TEST_SKIPS === "fail";
 type Environment = Readonly<Record<string, string>>;
 type RunOptions = {
   readonly timeoutSeconds: number;
-  readonly parallelFiles: number;
   /** Additional arguments of `bun test`. */
   readonly args?: readonly string[];
   readonly env?: Environment;
@@ -73,40 +72,27 @@ const delayedJit: Environment = {
   BUN_JSC_useOMGJIT: "0",
   BUN_JSC_useWarmUpMarkedBlocks: "0", // preallocates memory that short-lived processes never use
 };
-const timings = "--timings=tests/durations.json";
-const longestFirst = [timings, ...(DURATIONS === "write" ? ["--update-timings"] : [])];
+const durationsFile = "tests/durations.json";
+const unitOptions: RunOptions = { timeoutSeconds: 60, env: fewerThreads };
+const isolatedUnitOptions: RunOptions = { ...unitOptions, args: ["--parallel=1"] };
 /** Files share their modules, which are then loaded and compiled only once in each process. */
-const sharedModules = ["--no-isolate", ...longestFirst];
-const unitOptions: RunOptions = {
-  timeoutSeconds: 60,
-  parallelFiles: 2,
-  args: sharedModules,
-  env: fewerThreads,
+const sharedUnitOptions: RunOptions = {
+  ...unitOptions,
+  args: [
+    ...["--parallel=2", "--no-isolate", `--timings=${durationsFile}`],
+    ...(DURATIONS === "write" ? ["--update-timings"] : []),
+  ],
 };
-/** More files than cores, because these tests often wait for servers. */
-const serverOptions: RunOptions = {
-  timeoutSeconds: 300,
-  parallelFiles: 3,
-  args: sharedModules,
-  env: delayedJit,
-};
-const sequential: RunOptions = { timeoutSeconds: 300, parallelFiles: 1 };
-const workerOptions: RunOptions = {
-  ...serverOptions,
-  parallelFiles: 2,
-  args: [timings],
-  env: { ...delayedJit, PGPOOL_TEST_WORKERS: "4", FC_RUNS: "40" },
-};
+const defaultJitOptions: RunOptions = { timeoutSeconds: 300 };
+const serverOptions: RunOptions = { ...defaultJitOptions, env: delayedJit };
 
 /** A unit test that mocks functions, clocks or variables must not share globals and modules. */
 const needsIsolation = (file: string): boolean =>
   /\b(spyOn|useFakeTimers|setSystemTime|mock\.module|process\.env\[)/.test(textOf(file));
-/**
- * These files wait for elections and heartbeats, so they should not occupy a parallel slot. With
- * filters they may be the only files, and then run in parallel.
- */
-const isMostlyIdle = (file: string): boolean =>
-  filters.length === 0 && /watchdog|wd_cli|etcd|patroni/.test(file);
+/** A test that measures time or uses the whole machine must run alone. */
+const isSerial = (file: string): boolean => file.endsWith(".serial.test.ts");
+
+const scheduler = startScheduler();
 
 const [target = "ok", ...filters] = process.argv.slice(2);
 
@@ -179,46 +165,44 @@ function defineTargets(): Record<string, readonly Stage[]> {
   const needsServers = inFolders("cluster", "interop");
   const isRuntime = inFolders("runtime");
   const isQuick = (file: string) => quickFiles.includes(file);
-  const serverTests = (name: string, includes: (file: string) => boolean) =>
-    tests(name, includes, serverOptions, isMostlyIdle);
   const withRetry = (step: Step): Step => ({
     ...step,
-    retry: (files) => bunTest(files, serverOptions),
+    retry: (files) => runSeparately(files, serverOptions),
   });
-  const repeated = (name: string, files: readonly string[], options: RunOptions): Step => ({
+  const serverTests = (name: string, includes: (file: string) => boolean) =>
+    tests(name, includes, (files) => runSeparately(files, serverOptions));
+  const repeated = (name: string, files: readonly string[], env: Environment): Step => ({
     name,
-    run: () => bunTest(files, options),
+    run: () => runSeparately(files, { ...defaultJitOptions, env }),
   });
 
-  const unit = tests(
-    "unit",
-    (file) => !needsServers(file) && !isRuntime(file),
-    unitOptions,
-    needsIsolation,
-  );
+  const unit = tests("unit", (file) => !needsServers(file) && !isRuntime(file), runUnitTests);
   const build = tool("build", ["bun", "build.ts"]);
-  const runtime = tests("runtime", isRuntime, sequential);
+  const runtime = tests("runtime", isRuntime, (files) => runSeparately(files, defaultJitOptions));
   const sockets = repeated("cluster with Bun's sockets", bunSocketFiles, {
-    ...sequential,
-    env: { PGPOOL_TEST_TRANSPORT: "bun" },
+    PGPOOL_TEST_TRANSPORT: "bun",
   });
-  const workers = repeated("cluster with four workers", workerFiles, workerOptions);
+  const workers = repeated("cluster with four workers", workerFiles, {
+    ...delayedJit,
+    PGPOOL_TEST_WORKERS: "4",
+    FC_RUNS: "40",
+  });
   const limits = repeated("cluster with pool limits", poolLimitFiles, {
-    ...sequential,
-    env: { ...delayedJit, PGPOOL_TEST_MAX_SERVER_CONNECTIONS: "90", FC_RUNS: "40" },
+    ...delayedJit,
+    PGPOOL_TEST_MAX_SERVER_CONNECTIONS: "90",
+    FC_RUNS: "40",
   });
+  const remaining = withRetry(
+    serverTests("cluster and interop", (file) => needsServers(file) && !isQuick(file)),
+  );
   const quick = [checks, unit, build, serverTests("features", isQuick)];
-  const rest = [
-    denoCheck(),
-    [[runtime, limits], [sockets], [workers]],
-    // One run for both folders, so that no core idles while the last file of one finishes.
-    withRetry(serverTests("cluster and interop", (file) => needsServers(file) && !isQuick(file))),
-  ];
+  // These steps share the scheduler, so that no core idles while the last file of one finishes.
+  const rest = [denoCheck(), runtime, limits, sockets, workers, remaining].map((step) => [step]);
   return {
     ok: [checks, unit],
     quick,
-    rest: [build, ...rest],
-    all: [...quick, ...rest],
+    rest: [build, rest],
+    all: [...quick, rest],
     cluster: [build, withRetry(serverTests("cluster", inFolders("cluster")))],
     interop: [build, withRetry(serverTests("interop", inFolders("interop")))],
     workers: [build, workers],
@@ -240,6 +224,7 @@ async function runSequence(steps: readonly Step[]): Promise<CompletedStep[]> {
 
 async function runAll(stages: readonly Stage[]): Promise<number> {
   const sum = { passed: 0, failed: 0, skipped: 0 };
+  const idleMsAtStart = idleMs();
   const lines: string[] = [];
   const retries: string[] = [];
   const finish = async ({ step, result: first, ms }: CompletedStep): Promise<void> => {
@@ -265,10 +250,11 @@ async function runAll(stages: readonly Stage[]): Promise<number> {
     if (done.some(({ step, result }) => step.name === "build" && result.failed > 0)) break;
   }
   const hasForbiddenSkips = mustNotSkip && sum.skipped > 0;
+  if (DURATIONS === "write") writeDurations();
   console.log(["", "Summary", ...lines].join("\n"));
   if (hasForbiddenSkips) console.log("skipped tests fail the run, because PGPOOL_TEST_SKIPS=fail");
   if (target !== "ok" && target !== "quick") reportOmitted();
-  const ending = [...retries, totals(sum)].join("\n");
+  const ending = [describeLoad(idleMsAtStart), ...retries, totals(sum)].join("\n");
   console.log(ending);
   if (PGPOOL_TEST_TOTALS) appendFileSync(PGPOOL_TEST_TOTALS, `${ending}\n`);
   return sum.failed > 0 || hasForbiddenSkips ? 1 : 0;
@@ -296,12 +282,10 @@ function tool(name: string, argv: readonly [string, ...string[]], minutes = 5): 
   };
 }
 
-/** Runs the included files. Those that `isSeparate` selects run one by one in a second, concurrent process. */
 function tests(
   name: string,
   includes: (file: string) => boolean,
-  options: RunOptions,
-  isSeparate: (file: string) => boolean = () => false,
+  runFiles: (files: readonly string[]) => Promise<StepResult>,
 ): Step {
   return {
     name,
@@ -311,31 +295,80 @@ function tests(
         .filter((file) => !withoutContainers || !file.includes("/container"))
         .filter((file) => !withoutNetworks || !file.includes("/netns_"))
         .filter((file) => filters.length === 0 || filters.some((part) => file.includes(part)));
-      if (files.length === 0) return failure("no test files");
-      // A test that measures time or uses the whole machine must run alone. Its file name says so.
-      const serial = files.filter((file) => file.endsWith(".serial.test.ts"));
-      const parallel = files.filter((file) => !serial.includes(file));
-      const runs = [
-        { part: parallel.filter((file) => !isSeparate(file)), options },
-        {
-          part: parallel.filter(isSeparate),
-          options: { ...options, parallelFiles: 1, args: [] },
-        },
-      ].filter(({ part }) => part.length > 0);
-      const results = await Promise.all(runs.map((run) => bunTest(run.part, run.options)));
-      for (const file of serial) results.push(await bunTest([file], options));
-      const total = (key: keyof Counts) => results.reduce((sum, result) => sum + result[key], 0);
-      return {
-        passed: total("passed"),
-        failed: total("failed"),
-        skipped: total("skipped"),
-        notes: results.flatMap((result) => result.notes),
-        failing: new Map(results.flatMap((result) => [...result.failing])),
-        firstFailures: new Map(results.flatMap((result) => [...(result.firstFailures ?? [])])),
-        hasTimeout: results.some((result) => result.hasTimeout),
-      };
+      return files.length === 0 ? failure("no test files") : await runFiles(files);
     },
   };
+}
+
+async function runUnitTests(files: readonly string[]): Promise<StepResult> {
+  const parallel = files.filter((file) => !isSerial(file));
+  const groups = [
+    [parallel.filter((file) => !needsIsolation(file)), sharedUnitOptions],
+    [parallel.filter(needsIsolation), isolatedUnitOptions],
+  ] as const;
+  const runs = await Promise.all(
+    groups
+      .filter(([group]) => group.length > 0)
+      .map(([group, options]) => bunTest(group, options, { show: true })),
+  );
+  for (const file of files.filter(isSerial))
+    runs.push(await bunTest([file], unitOptions, { show: true }));
+  return summarize(files, runs);
+}
+
+/** Runs each file in its own process, longest first. Files of unknown duration may be the longest. */
+async function runSeparately(files: readonly string[], options: RunOptions): Promise<StepResult> {
+  const recorded = readDurations().files;
+  const rank = (file: string) => (isSerial(file) ? -1 : (recorded[file] ?? Number.MAX_VALUE));
+  const runFile = async (file: string) => {
+    const start = performance.now();
+    const run = await bunTest([file], options, { show: false });
+    const ms = Math.round(performance.now() - start);
+    console.log(`${run.ok ? "✓" : "✗"} ${file} (${(ms / 1000).toFixed(1)} s)`);
+    process.stdout.write(run.ok ? run.output.replace(bunTestSummary, "") : run.output);
+    if (options === serverOptions && run.ok) measuredDurations.set(file, ms);
+    return run;
+  };
+  const runs = files
+    .toSorted((a, b) => rank(b) - rank(a))
+    .map((file) => scheduler.run(() => runFile(file), { isExclusive: isSerial(file) }));
+  return summarize(files, await Promise.all(runs));
+}
+
+/** The lines that `bun test` prints for any file. */
+const bunTestSummary =
+  /^(bun test v.*| *\d+ (pass|fail|expect\(\) calls)|Ran \d+ tests? .*|tests\/\S+:|)\n/gm;
+
+function summarize(files: readonly string[], runs: readonly TestRun[]): StepResult {
+  const ok = runs.every((run) => run.ok);
+  return readReport(runs.map(({ xml }) => xml).join("\n"), { files, ok });
+}
+
+/** In milliseconds, by file. */
+const measuredDurations = new Map<string, number>();
+
+const readDurations = () =>
+  JSON.parse(textOf(durationsFile)) as { readonly files: Readonly<Record<string, number>> };
+
+function writeDurations(): void {
+  const recorded = readDurations();
+  const entries = Object.entries({ ...recorded.files, ...Object.fromEntries(measuredDurations) })
+    .filter(([file]) => existsSync(join(root, file)))
+    .sort(([, a], [, b]) => b - a);
+  const updated = { ...recorded, files: Object.fromEntries(entries) };
+  writeFileSync(join(root, durationsFile), `${JSON.stringify(updated, null, 2)}\n`);
+}
+
+/** Shows whether a slow run lacked CPU time or waited, and which files took longest. */
+function describeLoad(idleMsAtStart: number): string {
+  const elapsedMs = performance.now();
+  const idleShare = (idleMs() - idleMsAtStart) / (elapsedMs * cpus().length);
+  const longest = [...measuredDurations]
+    .sort(([, a], [, b]) => b - a)
+    .slice(0, 10)
+    .map(([file, ms]) => `${basename(file, ".test.ts")} ${Math.round(ms / 1000)} s`);
+  const load = `elapsed: ${Math.round(elapsedMs / 1000)} s, CPU ${Math.round(100 * idleShare)}% idle`;
+  return longest.length === 0 ? load : `${load}; longest files: ${longest.join(", ")}`;
 }
 
 /** Retries the eligible failed files, and describes each retry. Nothing else may run meanwhile. */
@@ -374,7 +407,18 @@ function testFiles(folder: string): string[] {
     .sort();
 }
 
-async function bunTest(files: readonly string[], options: RunOptions): Promise<StepResult> {
+type TestRun = {
+  readonly ok: boolean;
+  /** The JUnit report; empty if `bun test` wrote none. */
+  readonly xml: string;
+  readonly output: string;
+};
+
+async function bunTest(
+  files: readonly string[],
+  options: RunOptions,
+  { show }: { readonly show: boolean },
+): Promise<TestRun> {
   const { env = {} } = options;
   const folder = mkdtempSync(join(tmpdir(), "pgpool-gate-"));
   const report = join(folder, "junit.xml");
@@ -384,7 +428,6 @@ async function bunTest(files: readonly string[], options: RunOptions): Promise<S
         "bun",
         "test",
         ...[
-          `--parallel=${options.parallelFiles}`,
           `--timeout=${options.timeoutSeconds * 1000}`,
           "--only-failures",
           "--preload=./tests/seed.ts",
@@ -394,11 +437,10 @@ async function bunTest(files: readonly string[], options: RunOptions): Promise<S
         ...files.map((file) => `./${file}`),
       ],
       // The timeout only catches hangs; a loaded machine can be several times slower.
-      { show: true, minutes: 90, env },
+      { show, minutes: 30, env },
     );
-    process.stdout.write(output);
-    if (!existsSync(report)) return failure("bun test ended without a report");
-    return readReport(readFileSync(report, "utf8"), { files, ok });
+    if (show) process.stdout.write(output);
+    return { ok, output, xml: existsSync(report) ? readFileSync(report, "utf8") : "" };
   } finally {
     rmSync(folder, { recursive: true, force: true });
   }
@@ -414,7 +456,7 @@ function denoCheck(): Step {
         const text = readFileSync(join(root, file), "utf8");
         return !/\bBun\.|from "bun(:|")|import\("bun|type: "file"/.test(text);
       });
-      return tool("deno check", ["deno", "check", "--quiet", ...portable]).run();
+      return scheduler.run(tool("deno check", ["deno", "check", "--quiet", ...portable], 10).run);
     },
   };
 }

@@ -23,7 +23,7 @@ export const failure = (note: string): StepResult => ({
 
 /** More failed files than this indicate a bug, not load. */
 const maxRetriedFiles = 3;
-/** Limits of the summary, for each run of `bun test`. */
+/** Limits of the summary, for each step. */
 const maxTitles = 20;
 const maxErrors = 4;
 const maxLineLength = 200;
@@ -67,7 +67,7 @@ export function totals(counts: Counts): string {
 }
 
 /**
- * Sums up the report. `files` were to run, and `ok` is whether the run exited with status 0. A file that could
+ * Sums up one or more concatenated reports. `files` were to run, and `ok` is whether the run exited with status 0. A file that could
  * not be loaded is missing in the report, and counts as one failure. So does a failed run without a failed
  * test.
  */
@@ -75,8 +75,9 @@ export function readReport(
   xml: string,
   run: { readonly files: readonly string[]; readonly ok: boolean },
 ): StepResult {
-  const totals = /<testsuites [^>]*>/.exec(xml)?.[0] ?? "";
-  const count = (name: string) => Number(new RegExp(` ${name}="(\\d+)"`).exec(totals)?.[1] ?? 0);
+  const totals = xml.match(/<testsuites [^>]*>/g) ?? [];
+  const count = (name: string) =>
+    totals.reduce((sum, tag) => sum + Number(attribute(tag, name)), 0);
   const reported = new Set(
     [...xml.matchAll(/<testsuite [^>]*? file="([^"]+)"/g)].map(([, file = ""]) =>
       unescapeXml(file),
