@@ -2,7 +2,7 @@
 import { test } from "bun:test";
 import * as fc from "fast-check";
 import { messageOf } from "./conversation.ts";
-import { checkInTurn, numRuns, randomFraction, seed, timeoutMs } from "./model/model_runner.ts";
+import { checkInTurn, randomFraction, runParameters, timeoutMs } from "./model/model_runner.ts";
 import { query } from "./model/model_scripts.ts";
 
 const insert = "INSERT INTO t VALUES (1)";
@@ -40,10 +40,7 @@ test(
     const text = fc.array(statement, { minLength: 1, maxLength: 3 }).map((all) => all.join("; "));
     const texts = fc.array(fc.oneof(statement, text), { maxLength: 8 });
     const draws = fc.array(randomFraction, { minLength: 1, maxLength: 4 });
-    await fc.assert(fc.property(fc.boolean(), texts, draws, check), {
-      seed,
-      numRuns,
-    });
+    await fc.assert(fc.property(fc.boolean(), texts, draws, check), runParameters());
   },
   timeoutMs,
 );
@@ -84,7 +81,7 @@ test(
         checkInTurn({ nodes: 2, shares }, [turns.flat()], drawn);
       },
     );
-    await fc.assert(property, { seed, numRuns });
+    await fc.assert(property, runParameters());
   },
   timeoutMs,
 );

@@ -6,7 +6,7 @@ import { errorResponse, noticeResponse } from "../../core/wire/backend.ts";
 import { messageOf } from "./conversation.ts";
 import { concat, Fixture, type FixtureNode, messagesIn } from "./fixture.ts";
 import { likeOneServer, reportsLoss, responsesOf } from "./model/model_loss_errors.ts";
-import { numRuns, Report, runDirect, seed, timeoutMs, traceOf } from "./model/model_runner.ts";
+import { Report, runDirect, runParameters, timeoutMs, traceOf } from "./model/model_runner.ts";
 import { mixed, mixedWithNames, type Script } from "./model/model_scripts.ts";
 
 const read = "SELECT n FROM t";
@@ -159,7 +159,7 @@ test(
       expect(fixture.store.rows).toBe(likeOneServer(received, script, new Report()).rows);
     };
     const property = fc.property(fc.boolean(), fc.oneof(mixed(), mixedWithNames), fc.nat(6), check);
-    await fc.assert(property, { seed, numRuns: Math.ceil(numRuns / 3) });
+    await fc.assert(property, runParameters(3));
   },
   timeoutMs,
 );

@@ -6,7 +6,7 @@ import { errorResponse } from "../../core/wire/backend.ts";
 import { FRONTEND } from "../../core/wire/codes.ts";
 import { messageOf } from "./conversation.ts";
 import { concat, Fixture, type FixtureNode, messagesIn } from "./fixture.ts";
-import { numRuns, seed, timeoutMs } from "./model/model_runner.ts";
+import { runParameters, timeoutMs } from "./model/model_runner.ts";
 import { mixed, query, type Script } from "./model/model_scripts.ts";
 import { ModelError } from "./model/model_sql.ts";
 import { cancelled } from "./replicating_pair.ts";
@@ -169,7 +169,7 @@ test(
       settles(fixture, [query("ROLLBACK")]);
       expect(compareSettings(fixture)).toBe("same");
     });
-    await fc.assert(property, { seed, numRuns });
+    await fc.assert(property, runParameters());
   },
   timeoutMs,
 );

@@ -13,7 +13,7 @@ import { messageOf } from "./conversation.ts";
 import { fastPathOf } from "./fast_path/fast_path_of.ts";
 import { concat, Fixture, type FixtureNode, type FixtureOptions, messagesIn } from "./fixture.ts";
 import { enablePooling } from "./mock_leases.ts";
-import { numRuns, seed } from "./model/model_runner.ts";
+import { runParameters } from "./model/model_runner.ts";
 
 const overLimit = errorResponse({ severity: "ERROR", code: "53400", message: "over the limit" });
 const conflict = errorResponse({ severity: "ERROR", code: "40001", message: "recovery conflict" });
@@ -154,7 +154,7 @@ describe.each(Object.entries(modes))("with %s, a limit of 60 admits exactly 60",
         fixture.settle();
         expect(outcome()).toEqual(sixtyOf100);
       }),
-      { seed, numRuns: Math.ceil(numRuns / 20) },
+      runParameters(20),
     );
   });
 });

@@ -12,6 +12,7 @@ import {
   Scope,
   testNeeding,
 } from "../cluster/harness/harness.ts";
+import { rotatedRows } from "../runs.ts";
 import { nodePostgres } from "./node_postgres.ts";
 import { postgresJs } from "./postgres_js.ts";
 import { type Route, routeEnv, startTopology, type Topology, untilAsleep } from "./topology.ts";
@@ -19,7 +20,7 @@ import { type Route, routeEnv, startTopology, type Topology, untilAsleep } from 
 const psycopgTest = await testNeeding("psycopg");
 const psycopg2Test = await testNeeding("psycopg2");
 
-describe.each(await everyPostgres())("PostgreSQL $major", (install) => {
+describe.each(rotatedRows(await everyPostgres()))("PostgreSQL $major", (install) => {
   let scope: Scope;
   let topology: Topology;
 

@@ -2,6 +2,7 @@
  * Applications on real frameworks get the same results and errors through a URL start as directly, and
  * their server connections are reused.
  */
+
 import { afterAll, beforeAll, describe, expect } from "bun:test";
 import { readFileSync } from "node:fs";
 import { join } from "node:path";
@@ -14,6 +15,7 @@ import {
   testNeeding,
 } from "../cluster/harness/harness.ts";
 import { serveUrls } from "../cluster/harness/url_start.ts";
+import { rotatedRows } from "../runs.ts";
 import { Application, type Command, expectedErrors } from "./frameworks/driver.ts";
 import { compileJava } from "./java.ts";
 
@@ -168,7 +170,7 @@ async function runThroughPgpool(framework: Framework, command: Command, lazy: st
   return await runApplication(framework, command, database, port);
 }
 
-for (const framework of frameworks) {
+for (const [index, framework] of frameworks.entries()) {
   const test = await testNeeding("dist/pgpool", "postgres", ...framework.needs);
   let directRun: ReturnType<typeof runDirectly> | undefined;
   const direct = () => (directRun ??= runDirectly(framework));
@@ -186,7 +188,7 @@ for (const framework of frameworks) {
       TIMEOUT_MS,
     );
 
-    for (const lazy of ["off", "on"]) {
+    for (const lazy of rotatedRows(["off", "on"], index)) {
       test(
         `works through pgpool with lazy_transactions = ${lazy}`,
         async () => {

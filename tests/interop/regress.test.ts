@@ -3,10 +3,12 @@
  * of them; `bun tests/interop/regress.ts --all` runs the whole) and libpq_pipeline give the same
  * results through pgpool as directly. What may differ, and why, is in regress_accepted.json.
  */
+
 import { afterAll, beforeAll, describe, expect, test } from "bun:test";
 import { missing, Scope } from "../cluster/harness/harness.ts";
 import { findPostgres } from "../cluster/harness/postgres.ts";
 import { excerpt } from "../report.ts";
+import { rotatedRows } from "../runs.ts";
 import {
   type Comparison,
   compareRuns,
@@ -61,7 +63,7 @@ describe.skipIf(typeof suite === "string")(`PostgreSQL's own tests${title}`, () 
     }
   });
 
-  for (const way of ["raw", "streaming", "native"] as const) {
+  for (const way of rotatedRows(["raw", "streaming", "native"])) {
     test(
       `give the same results in ${way} mode`,
       async () => {

@@ -2,6 +2,7 @@
  * Mixed three-node clusters with Pgpool-II 4.3.5: under any leader, the others join, vote, apply
  * decisions, and survive the shutdown or failure of a node.
  */
+
 import { expect } from "bun:test";
 import { script, untilStatuses } from "../cluster/harness/failover_fixture.ts";
 import {
@@ -12,6 +13,7 @@ import {
   testNeeding,
 } from "../cluster/harness/harness.ts";
 import { WatchdogCluster, type WatchdogNode } from "../cluster/harness/watchdog_cluster.ts";
+import { rotatedRows } from "../runs.ts";
 
 const mixedTest = await testNeeding("postgres", "dist/pgpool", "pgpool2");
 
@@ -34,7 +36,7 @@ async function untilDialled(by: WatchdogNode, { pgpool, wdPort }: WatchdogNode):
   await by.untilState("LEADER");
 }
 
-for (const [title, most, single, firstEnds, secondEnds] of plays) {
+for (const [title, most, single, firstEnds, secondEnds] of rotatedRows(plays)) {
   mixedTest(
     title,
     async () => {

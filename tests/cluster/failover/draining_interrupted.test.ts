@@ -3,6 +3,7 @@
 import { describe, expect } from "bun:test";
 import { writeFileSync } from "node:fs";
 import { join } from "node:path";
+import { rotatedRows } from "../../runs.ts";
 import {
   pcp,
   type TestCluster,
@@ -30,11 +31,13 @@ const variants: Record<string, (testCluster: TestCluster) => Promise<unknown>> =
   "an operator detaches it": ({ pgpool }) => pcp(pgpool, "detach_node", "0"),
 };
 
-describe.each([
-  { pool_mode: "session" },
-  { pool_mode: "transaction" },
-  { pool_mode: "transaction", workers: 2 },
-])("a drain with %j", (config) => {
+describe.each(
+  rotatedRows([
+    { pool_mode: "session" },
+    { pool_mode: "transaction" },
+    { pool_mode: "transaction", workers: 2 },
+  ]),
+)("a drain with %j", (config) => {
   for (const [variant, overtake] of Object.entries(variants)) {
     pgTest(`commits nothing on the primary after ${variant}`, () =>
       withTestCluster(

@@ -1,7 +1,9 @@
 /** Addresses that move, lead to several servers, or drop idle connections. */
+
 import { expect } from "bun:test";
 import { readFileSync } from "node:fs";
 import { join } from "node:path";
+import { rotatedRows } from "../../runs.ts";
 import {
   eventually,
   Pgpool,
@@ -49,7 +51,10 @@ async function primaryWithTable(scope: Scope): Promise<Postgres> {
   return primary;
 }
 
-for (const mode of [{ pool_mode: "session" }, { pool_mode: "transaction", workers: 2 }]) {
+for (const mode of rotatedRows([
+  { pool_mode: "session" },
+  { pool_mode: "transaction", workers: 2 },
+])) {
   pgTest(
     `the Kubernetes sample survives changes of pods in ${mode.pool_mode} mode`,
     async () => {

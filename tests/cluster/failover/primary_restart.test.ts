@@ -1,5 +1,7 @@
 /** Requests that are sent while the primary is down continue when it is back. */
+
 import { expect } from "bun:test";
+import { rotatedRows } from "../../runs.ts";
 import {
   eventually,
   ourBinary,
@@ -80,7 +82,7 @@ async function run(client: RawClient, steps: readonly Step[]): Promise<string> {
   return "done";
 }
 
-for (const hasStandby of [false, true]) {
+for (const hasStandby of rotatedRows([false, true])) {
   test(`a URL start with ${hasStandby ? "a standby" : "one server"}`, async () => {
     await using scope = new Scope();
     const primary = await Postgres.create(scope);

@@ -3,6 +3,7 @@
 import { expect } from "bun:test";
 import { existsSync, rmSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
+import { rotatedRows } from "../../runs.ts";
 import {
   expectAllAcked,
   Load,
@@ -64,7 +65,7 @@ test("a client's failed connection during a restart causes no promotion", async 
   });
 }, 120_000);
 
-for (const failover_method of ["promote", "external"]) {
+for (const failover_method of rotatedRows(["promote", "external"])) {
   test(`${failover_method}: old and new sessions wait for a late promotion`, async () => {
     const config = {
       failover_method,
@@ -197,7 +198,7 @@ test("a commit whose wait for a standby is canceled is not acknowledged", async 
   });
 }, 120_000);
 
-for (const mode of ["session", "transaction"]) {
+for (const mode of rotatedRows(["session", "transaction"], 1)) {
   test(`${mode} pooling never cancels a commit that waits for a standby`, async () => {
     const config = { ...fencing, pool_mode: mode };
     await withTestCluster(0, config, async ({ nodes: [primary], pgpool, scope }) => {

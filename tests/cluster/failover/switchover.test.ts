@@ -3,6 +3,7 @@
 import { expect } from "bun:test";
 import { existsSync } from "node:fs";
 import { join } from "node:path";
+import { rotatedRows } from "../../runs.ts";
 import { EtcdMembers } from "../harness/etcd.ts";
 import { makeSynchronous, pcp, untilStatuses, withPgpool } from "../harness/failover_fixture.ts";
 import {
@@ -173,10 +174,10 @@ pgTest("losing pgpool or the target after the demotion restores the old primary"
   });
 });
 
-for (const [store, test] of [
+for (const [store, test] of rotatedRows([
   ["watchdog", pgTest],
   ["etcd", etcdTest],
-] as const) {
+])) {
   test(`${store}: all pgpools drain, and the next leader rolls back an interrupted switchover`, async () => {
     await using scope = new Scope();
     const [first, second] = await createPair(scope);

@@ -1,6 +1,8 @@
 /** synchronous_mode on real servers, with its record in a file, on the watchdog nodes and in etcd. */
+
 import { expect } from "bun:test";
 import { appendFileSync } from "node:fs";
+import { rotatedRows } from "../../runs.ts";
 import { EtcdMembers } from "../harness/etcd.ts";
 import {
   expectAllAcked,
@@ -246,7 +248,7 @@ test(
   TIMEOUT_MS,
 );
 
-for (const store of ["watchdog", "etcd"]) {
+for (const store of rotatedRows(["watchdog", "etcd"])) {
   test(
     `with ${store}, another leader's record vetoes or allows a promotion at startup`,
     async () => {

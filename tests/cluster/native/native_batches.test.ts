@@ -2,6 +2,7 @@
 
 import { expect } from "bun:test";
 import { snapshotInSegment } from "../../../proxy/session/native/extended/segment_messages.ts";
+import { rotatedRows } from "../../runs.ts";
 import type { TestCluster } from "../harness/failover_fixture.ts";
 import {
   bind,
@@ -175,13 +176,13 @@ function lockedRowTest(
     await runScenario(testCluster, holder, client);
     for (const each of [holder, client]) await each.terminate();
   };
-  for (const [mode, settings] of modes) {
+  for (const [mode, settings] of rotatedRows(modes, 1)) {
     const config = { backend_clustering_mode: mode, backend_weight0: 0 };
     batchTest(`${title}: ${mode}`, () => withReplicas(2, config, body, settings), 120_000);
   }
 }
 
-for (const [mode, settings] of modes) {
+for (const [mode, settings] of rotatedRows(modes)) {
   const config = { backend_clustering_mode: mode, backend_weight0: 0 };
 
   batchTest(
@@ -578,7 +579,7 @@ batchTest("a write after a change of client_encoding is read in the new encoding
   }),
 );
 
-for (const [mode, settings] of modes) {
+for (const [mode, settings] of rotatedRows(modes, 1)) {
   const body = async ({ pgpool, nodes }: TestCluster) => {
     const client = await RawClient.login(pgpool.tcp, login);
     const begin = "Q BEGIN ISOLATION LEVEL REPEATABLE READ";

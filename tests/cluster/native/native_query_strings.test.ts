@@ -1,6 +1,7 @@
 /** Query strings with their own BEGIN and COMMIT in replication modes, with real servers. */
 
 import { expect } from "bun:test";
+import { rotatedRows } from "../../runs.ts";
 import type { TestCluster } from "../harness/failover_fixture.ts";
 import {
   cString,
@@ -151,7 +152,7 @@ const conversations = [
   ],
 ];
 
-for (const [mode, settings] of modes) {
+for (const [mode, settings] of rotatedRows(modes)) {
   stringTest(
     `${mode}: query strings get PostgreSQL's responses`,
     async () => {

@@ -3,6 +3,7 @@
 import { afterAll, beforeAll, expect } from "bun:test";
 import { readFileSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
+import { rotatedRows } from "../../runs.ts";
 import { type Config, withDiagnostics } from "../harness/failover_fixture.ts";
 import {
   bind,
@@ -102,7 +103,10 @@ test("a move is refused unless clients are paused and the new servers are one cl
   expect(await portOf(client, WRITE)).toBe(blue.port);
 });
 
-for (const config of [{ workers: 2 }, { memory_cache_enabled: true, sr_check_period: 0 }]) {
+for (const config of rotatedRows([
+  { workers: 2 },
+  { memory_cache_enabled: true, sr_check_period: 0 },
+])) {
   test(`clients follow to fewer servers, another primary node and back: ${JSON.stringify(config)}`, async () => {
     await using own = new Scope();
     const { pgpool, connect, operator } = await start(own, [blue, blue1], config);
@@ -133,7 +137,7 @@ for (const config of [{ workers: 2 }, { memory_cache_enabled: true, sr_check_per
   });
 }
 
-for (const pool_mode of ["transaction", "session"]) {
+for (const pool_mode of rotatedRows(["transaction", "session"], 1)) {
   test(`a standby is replaced and removed, and the primary's connections stay: ${pool_mode}`, async () => {
     await using own = new Scope();
     const { pgpool, connect, operator } = await start(own, [blue, blue1], { pool_mode });

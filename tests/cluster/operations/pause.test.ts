@@ -2,6 +2,7 @@
 
 import { expect, test } from "bun:test";
 import { rmSync, writeFileSync } from "node:fs";
+import { rotatedRows } from "../../runs.ts";
 import { healthCheckConfig, pcp, script, withDiagnostics } from "../harness/failover_fixture.ts";
 import {
   bind,
@@ -35,7 +36,7 @@ const modes = {
   transaction: {},
   replicating: { pool_mode: "session", backend_clustering_mode: "native_replication" },
 };
-for (const [mode, config] of Object.entries(modes)) {
+for (const [mode, config] of rotatedRows(Object.entries(modes))) {
   test(
     `${mode}: PAUSE stops a client that always has a request under way`,
     withFixture(config, async ({ connect, operator }) => {
@@ -84,7 +85,7 @@ for (const [mode, config] of Object.entries(modes)) {
   );
 }
 
-for (const mode of ["session", "transaction"]) {
+for (const mode of rotatedRows(["session", "transaction"], 1)) {
   test(
     `${mode}: PAUSE waits for the write of a client that has sent Terminate`,
     withFixture({ pool_mode: mode }, async ({ primary, user, connect, operator }) => {
@@ -277,7 +278,7 @@ test(
   ),
 );
 
-for (const mode of ["session", "transaction"]) {
+for (const mode of rotatedRows(["session", "transaction"])) {
   test(`${mode}: a login that waits for a primary when a PAUSE begins does not connect before RESUME`, async () => {
     await using scope = new Scope();
     const mark = `${scope.dir}/held`;
@@ -354,7 +355,7 @@ test(
   }),
 );
 
-for (const workers of [1, 2]) {
+for (const workers of rotatedRows([1, 2], 1)) {
   test(
     `workers = ${workers}: a PAUSE that does not come to its end fails, and takes back only itself`,
     withFixture({ workers }, async ({ pgpool, connect, operator }) => {

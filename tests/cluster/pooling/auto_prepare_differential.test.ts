@@ -6,6 +6,7 @@
 
 import { expect, test } from "bun:test";
 import { type Rng, rngOf } from "../../random.ts";
+import { rotatedRows } from "../../runs.ts";
 import {
   bind,
   cString,
@@ -351,10 +352,12 @@ function countReuses(log: StatementLog): Record<Protocol | "tenant", number> {
   return reuses;
 }
 
-test.each([
-  ["one server", false],
-  ["a standby", true],
-])(
+test.each(
+  rotatedRows([
+    ["one server", false],
+    ["a standby", true],
+  ]),
+)(
   "with %s, responses and tables equal those of a direct connection",
   async (_, hasStandby) => {
     await using scope = new Scope();

@@ -2,10 +2,12 @@
  * In transaction pooling, Describe of a statement whose table changed gets PostgreSQL's response,
  * however it was prepared.
  */
+
 import { afterAll, describe, expect, test } from "bun:test";
 import { frameOf } from "../../../core/wire/frame.ts";
 import { encodeFrontend } from "../../../core/wire/frontend.ts";
 import { traceBackend } from "../../core/wire/trace.ts";
+import { rotatedRows } from "../../runs.ts";
 import { frame, RawClient, type Target } from "../harness/harness.ts";
 import {
   bind,
@@ -161,8 +163,8 @@ for (const [making, [name, make]] of Object.entries(makings)) {
     test.each(texts)("%s", async (sql) => {
       // Nobody is asked for the columns of the unnamed statement, which only this text would change.
       const applied = name === "" && sql.includes("*") ? ["DROP TABLE t"] : changesFor(sql);
-      for (const change of applied)
-        for (const [doing, other] of Object.entries(others)) {
+      for (const [index, change] of applied.entries())
+        for (const [doing, other] of rotatedRows(Object.entries(others), index)) {
           const each = {
             sql,
             created: [make(sql)],

@@ -6,6 +6,7 @@
 import { afterAll, beforeAll, describe, expect, test } from "bun:test";
 import * as fc from "fast-check";
 import { identifierList } from "../../../core/sql/analysis/set_values.ts";
+import { propertyRuns } from "../../runs.ts";
 import { untilUninspected } from "../harness/code_scan.ts";
 import {
   cString,
@@ -21,7 +22,8 @@ import {
 import { bind, execute, parse, sync } from "../harness/messages.ts";
 import { StatementLog, statementLogSettings } from "../harness/statement_log.ts";
 
-const { FC_RUNS = 60, FC_SEED = 20_261_229 } = process.env;
+const { FC_RUNS, FC_SEED = 20_261_229 } = process.env;
+const runOptions = { ...propertyRuns(60, FC_RUNS), seed: Number(FC_SEED) };
 
 const startups: readonly Record<string, string>[] = [
   {},
@@ -333,7 +335,7 @@ describe.each(await everyPostgres())("PostgreSQL $major", (install) => {
       }
       await client.terminate();
     });
-    await fc.assert(property, { numRuns: Number(FC_RUNS), seed: Number(FC_SEED) });
+    await fc.assert(property, runOptions);
     await holder.terminate();
   });
 
@@ -350,8 +352,8 @@ describe.each(await everyPostgres())("PostgreSQL $major", (install) => {
               await runScenario(primary, user, parameters, turns),
             ),
         ),
-        { numRuns: Number(FC_RUNS), seed: Number(FC_SEED) },
+        runOptions,
       ),
-    120_000 + 1000 * Number(FC_RUNS),
+    120_000 + 1000 * runOptions.numRuns,
   );
 });

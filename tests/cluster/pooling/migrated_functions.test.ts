@@ -1,6 +1,8 @@
 /** A client that connects after a migration must not get what functions have cached before it. */
+
 import { afterAll, beforeAll, describe, expect, test } from "bun:test";
 import { planChecksumOf, planChecksumSql } from "../../../proxy/catalog/plan_checksum.ts";
+import { rotatedRows } from "../../runs.ts";
 import {
   defaultChecks,
   eventually,
@@ -48,7 +50,7 @@ const accounts = `CREATE TABLE accounts (id int, balance int); INSERT INTO accou
   ${plpgsql("f() RETURNS text", "DECLARE v accounts.balance%TYPE := 1.4; BEGIN RETURN v; END")}`;
 const toNumeric = "ALTER TABLE accounts ALTER balance TYPE numeric";
 
-describe.each(Object.keys(modes))("%s mode", (mode) => {
+describe.each(rotatedRows(Object.keys(modes)))("%s mode", (mode) => {
   /** Names are unique to a test, or they would count as ambiguous. */
   async function application(schema: string, pgpool = pgpools.get(mode) as Pgpool) {
     const suffix = ++schemaCount;
@@ -257,7 +259,7 @@ describe.each(Object.keys(modes))("%s mode", (mode) => {
     });
 });
 
-describe.each(Object.keys(modes))("search_path in %s mode", (mode) => {
+describe.each(rotatedRows(Object.keys(modes), 1))("search_path in %s mode", (mode) => {
   /** Each test has its own database, and so its own pool. */
   async function application(schema: string) {
     const database = `paths_${++schemaCount}`;

@@ -3,8 +3,10 @@
  * PostgreSQL, or is terminated. `FC_SEED` seeds the generated conversations, and `FC_RUNS` sets their
  * number per test, up to 120.
  */
+
 import { expect, test } from "bun:test";
 import { type Rng, rngOf } from "../../random.ts";
+import { rotatedRows } from "../../runs.ts";
 import {
   type Config,
   pcp,
@@ -262,7 +264,7 @@ async function failOver({ nodes: [primary], pgpool }: TestCluster): Promise<void
 const restarting = { backend_flag0: "DISALLOW_TO_FAILOVER" };
 const promoting = { failover_method: "promote", recovery_user: superuser };
 
-for (const [what, standbys, config, event] of [
+for (const [what, standbys, config, event] of rotatedRows([
   ["a restart of the only server", 0, restarting, restart],
   ["a restart of the primary", 1, { ...restarting, backend_weight0: 0 }, restart],
   [
@@ -272,7 +274,7 @@ for (const [what, standbys, config, event] of [
     failOver,
   ],
   ["a failover without load balancing", 1, { ...promoting, load_balance_mode: false }, failOver],
-] as const)
+]))
   test(
     `${what} ends only the sessions whose settings are unknown`,
     withCluster(standbys, config, async (testCluster) => {
@@ -284,7 +286,7 @@ for (const [what, standbys, config, event] of [
     }),
   );
 
-for (const statement_level_load_balance of [false, true])
+for (const statement_level_load_balance of rotatedRows([false, true], 1))
   test(
     `a failover keeps the settings of sessions that read on any node, statement_level_load_balance = ${statement_level_load_balance}`,
     withCluster(2, { ...promoting, statement_level_load_balance }, async (testCluster) => {
@@ -298,7 +300,7 @@ for (const statement_level_load_balance of [false, true])
     }),
   );
 
-for (const pool_mode of ["session", "transaction"])
+for (const pool_mode of rotatedRows(["session", "transaction"]))
   test(
     `${pool_mode}: reads keep their settings when their standby is lost`,
     withCluster(2, { pool_mode, backend_weight0: 0 }, async (testCluster) => {
@@ -310,7 +312,7 @@ for (const pool_mode of ["session", "transaction"])
     }),
   );
 
-for (const pool_mode of ["session", "transaction"])
+for (const pool_mode of rotatedRows(["session", "transaction"], 1))
   test(
     `${pool_mode}: reads are load balanced after the login settings of Django and psqlODBC`,
     withCluster(1, { pool_mode, backend_weight0: 0 }, async ({ pgpool, nodes }) => {
@@ -521,7 +523,7 @@ test(
   }),
 );
 
-for (const pool_mode of ["session", "transaction"])
+for (const pool_mode of rotatedRows(["session", "transaction"]))
   test(
     `${pool_mode}: pcp_promote_node ends a session that would lose its temporary table`,
     withCluster(1, { pool_mode, sr_check_period: 600 }, async ({ pgpool, nodes }) => {

@@ -1,6 +1,7 @@
 /** Idle listeners of a transaction pool share one server connection. */
 
 import { expect, test } from "bun:test";
+import { rotatedRows } from "../../runs.ts";
 import { primaryOf, withTestCluster } from "../harness/failover_fixture.ts";
 import {
   bind,
@@ -51,11 +52,11 @@ async function expectDisconnect(client: RawClient, detail: string): Promise<void
     expect(error).toContain(part);
 }
 
-for (const config of [
+for (const config of rotatedRows([
   { default_pool_size: 2 },
   { max_db_connections: 2, backend_weight0: 0, read_consistency: "session" },
   { default_pool_size: 4, workers: 2 },
-]) {
+])) {
   test(
     `busy listeners get each notification once, in order and between transactions: ${JSON.stringify(config)}`,
     withFixture(config, async ({ primary, user, connect }) => {
@@ -359,7 +360,7 @@ test(
   ),
 );
 
-test.each(["promote", "external"])(
+test.each(rotatedRows(["promote", "external"], 1))(
   "listeners are disconnected when the primary changes, with failover_method = %s",
   (failover_method) =>
     withTestCluster(1, { pool_mode: "transaction", failover_method }, async ({ nodes, pgpool }) => {

@@ -3,8 +3,10 @@
  * any error or disconnection that pgpool originates fails the test.
  * FC_SEED selects other transactions, and FC_RUNS sets their number.
  */
+
 import { expect, test } from "bun:test";
 import { type Rng, rngOf } from "../../random.ts";
+import { rotatedRows } from "../../runs.ts";
 import {
   bind,
   cString,
@@ -368,12 +370,14 @@ async function compareWorkload(pgpool: Pgpool, primary: Postgres): Promise<void>
   await Promise.all(clients.map((client) => client.terminate()));
 }
 
-test.each([
-  ["one server", "on", undefined],
-  ["a standby that lags, for read-only blocks", "off", "read_only"],
-  ["a standby that lags, for read-only blocks", "on", "read_only"],
-  ["a standby that lags, for all blocks", "on", "all"],
-])(
+test.each(
+  rotatedRows([
+    ["one server", "on", undefined],
+    ["a standby that lags, for read-only blocks", "off", "read_only"],
+    ["a standby that lags, for read-only blocks", "on", "read_only"],
+    ["a standby that lags, for all blocks", "on", "all"],
+  ]),
+)(
   "%s, with lazy_transactions = %s",
   async (_, lazy, balancedBlocks) => {
     const hasStandby = balancedBlocks !== undefined;

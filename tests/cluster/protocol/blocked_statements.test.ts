@@ -1,8 +1,10 @@
 /** A blocked statement fails like a server error, in every mode and on every path. */
+
 import { afterAll, beforeAll, expect, test } from "bun:test";
 import pg from "pg";
 import postgres from "postgres";
 import { fingerprintOf } from "../../../core/sql/syntax/fingerprint.ts";
+import { rotatedRows } from "../../runs.ts";
 import {
   bind,
   type ConfigValue,
@@ -163,7 +165,7 @@ const modes: Record<string, () => [Postgres[], Record<string, ConfigValue>, stri
   ],
 };
 
-test.each(Object.entries(modes))(
+test.each(rotatedRows(Object.entries(modes)))(
   "a block acts like a server error with %s",
   async (_, mode) => {
     await using scope = new Scope();

@@ -2,6 +2,7 @@
 
 import { afterAll, beforeAll, describe, expect, test } from "bun:test";
 import { anonymousMemoryMb } from "../../bench/measure.ts";
+import { rotatedRows } from "../../runs.ts";
 import {
   cString,
   eventually,
@@ -77,8 +78,8 @@ const variants = [
 describe.each([
   ["in", copyIn],
   ["out", copyOut],
-])("COPY %s", (_, copy) => {
-  test.each(variants)(
+])("COPY %s", (direction, copy) => {
+  test.each(rotatedRows(variants, direction === "in" ? 0 : 2))(
     "%s needs little memory",
     async (_, settings) => {
       await using mine = new Scope();

@@ -5,6 +5,7 @@
 
 import { afterAll, beforeAll, describe, expect, test } from "bun:test";
 import { bind, execute, parse, sync } from "../../golden/model/model_scripts.ts";
+import { rotatedRows } from "../../runs.ts";
 import { eventually, Pgpool, Postgres, RawClient, Scope } from "../harness/harness.ts";
 import { gatherResult } from "../harness/raw_client.ts";
 
@@ -44,7 +45,7 @@ async function run(client: RawClient, names: readonly Name[], value = "") {
   return result.rows[0];
 }
 
-describe.each(["session", "transaction"])("pool_mode = %s", (pool_mode) => {
+describe.each(rotatedRows(["session", "transaction"]))("pool_mode = %s", (pool_mode) => {
   async function start(
     own: Scope,
     default_pool_size: number,

@@ -18,7 +18,7 @@ import { afterAll, beforeAll, test } from "bun:test";
 import * as fc from "fast-check";
 import { frameOf } from "../../../core/wire/frame.ts";
 import { traceBackend, traceFrontend } from "../../core/wire/trace.ts";
-import { scaledRuns } from "../../runs.ts";
+import { propertyRuns } from "../../runs.ts";
 import { diagnostics } from "../harness/diagnostics.ts";
 import {
   type ConfigValue,
@@ -37,7 +37,7 @@ import { cleanup, query, type Step, sequence } from "./pipelines_generator.ts";
 import { restore, setUp } from "./pipelines_sql.ts";
 
 const { FC_SEED, FC_RUNS, FC_PATH, FC_DEADLINE_MS } = process.env;
-const runs = Number(FC_RUNS ?? scaledRuns(200));
+const runs = Number(FC_RUNS ?? 200);
 /** The gate asks the same questions each time; others by hand, as above. */
 const seed = Number(FC_SEED ?? 20_261_122);
 /** Conversations at the same time, each in a database of its own. */
@@ -470,7 +470,9 @@ async function compare(
   isShared: boolean,
 ): Promise<void> {
   const work = async (worker: number) => {
-    const numRuns = FC_PATH === undefined ? Math.floor((count + worker) / workers) : 1;
+    const share = Math.floor((count + worker) / workers);
+    const selected = FC_RUNS === undefined ? propertyRuns(share) : { numRuns: share, path: "" };
+    const { numRuns, path } = FC_PATH === undefined ? selected : { numRuns: 1, path: FC_PATH };
     if (numRuns === 0) return;
     const pair = new ClientPair(pgpool, worker);
     const neighbours = isShared ? new BackgroundClients(pgpool.tcp, `w${worker}`) : undefined;
@@ -480,7 +482,7 @@ async function compare(
         fc.property(sequence, (steps) => pair.check(output(steps))),
         {
           seed: FC_PATH === undefined ? seed + worker : seed,
-          path: FC_PATH ?? "",
+          path,
           numRuns,
           noDefaultPlugins: true,
           plugins: [() => ({ onAllRunsComplete: throwReport })],
@@ -512,7 +514,7 @@ const shares = variants.reduce((sum, { share }) => sum + share, 0);
 for (const [index, { name, share, shared = false }] of variants.entries()) {
   const count = Math.ceil((runs * share) / shares);
   test(
-    `${count} conversations are the same with ${name} (seed ${seed})`,
+    `conversations are the same with ${name} (seed ${seed})`,
     () => compare(pgpools[index] as Pgpool, seed, count, shared),
     60_000 + count * 1_000,
   );

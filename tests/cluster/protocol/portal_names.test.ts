@@ -1,6 +1,7 @@
 /** Portal names have the same lifetime as in PostgreSQL. */
 
 import { expect } from "bun:test";
+import { rotatedRows } from "../../runs.ts";
 import { type TestCluster, withTestCluster } from "../harness/failover_fixture.ts";
 import {
   bind,
@@ -89,15 +90,18 @@ async function expectAsDirectly({ nodes, pgpool }: TestCluster): Promise<void> {
 const title = "a second Bind to a name is answered as by one server";
 const onOther = { backend_weight0: 0 };
 
-for (const pool_mode of ["session", "transaction"]) {
+for (const pool_mode of rotatedRows(["session", "transaction"])) {
   const runScenario = () => withTestCluster(1, { ...onOther, pool_mode }, expectAsDirectly);
   portalTest(`${title}: with a standby, pool_mode = ${pool_mode}`, runScenario, 120_000);
 }
 
-for (const [mode, settings] of [
-  ["native_replication", {}],
-  ["snapshot_isolation", { default_transaction_isolation: "repeatable read" }],
-] as const) {
+for (const [mode, settings] of rotatedRows(
+  [
+    ["native_replication", {}],
+    ["snapshot_isolation", { default_transaction_isolation: "repeatable read" }],
+  ],
+  1,
+)) {
   const config = { ...onOther, backend_clustering_mode: mode };
   portalTest(
     `${title}: ${mode}`,

@@ -4,6 +4,7 @@
  */
 
 import { expect } from "bun:test";
+import { rotatedRows } from "../../runs.ts";
 import type { TestCluster } from "../harness/failover_fixture.ts";
 import { type Postgres, Scope, testNeeding } from "../harness/harness.ts";
 import { contentsOf, differencesOf, MixedLoad, mixedSchema } from "../harness/mixed_load.ts";
@@ -32,7 +33,7 @@ const modes = [
   ["snapshot_isolation", "repeatable read", true],
 ] as const;
 
-for (const [mode, default_transaction_isolation, predicates] of modes) {
+for (const [mode, default_transaction_isolation, predicates] of rotatedRows(modes)) {
   consistencyTest(
     `${mode}: 16 clients leave three nodes the same`,
     async () => {

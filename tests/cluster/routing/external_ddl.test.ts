@@ -1,5 +1,7 @@
 /** A pgpool notices DDL that runs on the server or through another pgpool. */
+
 import { afterAll, beforeAll, expect, test } from "bun:test";
+import { rotatedRows } from "../../runs.ts";
 import { eventually, Scope } from "../harness/harness.ts";
 import { cases, modes, Site } from "./external_ddl_cases.ts";
 
@@ -32,19 +34,18 @@ async function warmUp(mode: string, name: string): Promise<Run> {
 const names = Object.keys(cases);
 const sources = ["server", "second pgpool"] as const;
 
-test.each(names.flatMap((name) => sources.map((source) => [name, source] as const)))(
-  "busy clients: %s, by the %s",
-  async (name, source) => {
-    const runs = [];
-    for (const mode of modes) runs.push(await warmUp(mode, name));
-    for (const run of runs) expect(await run.isNoticed()).toBe(false);
-    for (const run of runs) await run.migrate(source);
-    await Promise.all(
-      runs.map((run) => eventually(run.isNoticed, Boolean, { deadlineMs: DEADLINE_MS })),
-    );
-    for (const run of runs) await run.end();
-  },
-);
+test.each(
+  names.flatMap((name, at) => rotatedRows(sources, at).map((source) => [name, source] as const)),
+)("busy clients: %s, by the %s", async (name, source) => {
+  const runs = [];
+  for (const mode of modes) runs.push(await warmUp(mode, name));
+  for (const run of runs) expect(await run.isNoticed()).toBe(false);
+  for (const run of runs) await run.migrate(source);
+  await Promise.all(
+    runs.map((run) => eventually(run.isNoticed, Boolean, { deadlineMs: DEADLINE_MS })),
+  );
+  for (const run of runs) await run.end();
+});
 
 test("an idle database gets no queries, and the first statement afterwards sees the DDL", async () => {
   const runs: [label: string, run: Run, source: (typeof sources)[number]][] = [];

@@ -1,6 +1,7 @@
 /** `read_consistency`: reads are balanced to lagging standbys without violating their guarantee. */
 
 import { afterAll, beforeAll, describe, expect, test } from "bun:test";
+import { rotatedRows } from "../../runs.ts";
 import { objects, runLoad, seed } from "../harness/counter_load.ts";
 import { makeSynchronous, withTestCluster } from "../harness/failover_fixture.ts";
 import {
@@ -121,7 +122,7 @@ async function playInTrouble(pgpool: Pgpool): Promise<History> {
   return watched;
 }
 
-for (const mode of ["session", "transaction"]) {
+for (const mode of rotatedRows(["session", "transaction"])) {
   describe(`in ${mode} mode`, () => {
     test("global: reads are monotonic and miss no commit", async () => {
       await using here = new Scope();
@@ -155,7 +156,7 @@ for (const mode of ["session", "transaction"]) {
   });
 }
 
-describe.each(["session", "transaction"])("two workers in %s mode", (pool_mode) => {
+describe.each(rotatedRows(["session", "transaction"], 1))("two workers in %s mode", (pool_mode) => {
   test.each(["session", "global"])(
     "%s: reads see the other worker's writes",
     async (read_consistency) => {
@@ -297,7 +298,7 @@ describe("read dependencies", () => {
     );
   }, 60_000);
 
-  test.each(["session", "transaction"])(
+  test.each(rotatedRows(["session", "transaction"]))(
     "%s: another standby replaces a lagging one, with the session's settings",
     async (pool_mode) => {
       await using here = new Scope();
@@ -338,7 +339,7 @@ describe("read dependencies", () => {
   );
 });
 
-test.each(["global", "strict"])(
+test.each(rotatedRows(["global", "strict"], 1))(
   "%s: reads see writes that bypass pgpool",
   async (level) => {
     await using here = new Scope();
@@ -423,7 +424,7 @@ test("the fence does not block CREATE DATABASE if sr_check_database is template1
   client.destroy();
 });
 
-test.each(["session", "transaction"])(
+test.each(rotatedRows(["session", "transaction"]))(
   "global, in %s mode: while the primary is down, a session reads from a standby unless it has seen later data",
   async (pool_mode) => {
     const config = {

@@ -3,6 +3,7 @@
  * whose logs show what they received. Each case runs as written, and in up to three variants of the
  * extended protocol, which must route identically except as listed in `whenExtended`.
  */
+
 import { afterAll, beforeAll, describe, expect, test } from "bun:test";
 import {
   type CaseGroup,
@@ -16,6 +17,7 @@ import {
   weightsOf,
   withOurDifferences,
 } from "../../proxy/routing/case_table.ts";
+import { rotatedRows } from "../../runs.ts";
 import {
   eventually,
   everyPostgres,
@@ -40,7 +42,7 @@ const casesFor = (variant: Variant, cases: readonly RoutingCase[]) =>
 const allVariants: readonly Variant[] = ["as written", "extended", "pipelined", "prepared"];
 
 for (const [i, install] of (await everyPostgres()).entries()) {
-  const variants = i === 0 ? allVariants : allVariants.slice(0, 1);
+  const variants = i === 0 ? rotatedRows(allVariants) : allVariants.slice(0, 1);
   describe(`PostgreSQL ${install.major}`, () => defineTests(install, variants));
 }
 

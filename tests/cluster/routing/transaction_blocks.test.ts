@@ -1,5 +1,7 @@
 /** Transactions and their locks with a standby, and a standby that stops responding. */
+
 import { describe, expect, test } from "bun:test";
+import { rotatedRows } from "../../runs.ts";
 import { eventually, type RawClient } from "../harness/harness.ts";
 import { maintenanceFixture } from "../harness/maintenance_fixture.ts";
 import { bind, describeStatement, execute, flush, parse, sync } from "../harness/messages.ts";
@@ -19,7 +21,7 @@ const connectTo = (port: number, connect: () => Promise<RawClient>) =>
     throw new Error(`the client reads from port ${found}`);
   });
 
-describe.each(["session", "transaction"])("%s pooling", (pool_mode) => {
+describe.each(rotatedRows(["session", "transaction"]))("%s pooling", (pool_mode) => {
   const config = { pool_mode, backend_weight0: 0 };
   const readOnly = { ...config, load_balance_transactions: "read_only" };
   const setReadOnly = "SET TRANSACTION READ ONLY";

@@ -1,5 +1,7 @@
 /** A transaction block has one start time, although it reads from a standby. */
+
 import { afterAll, beforeAll, describe, expect, test } from "bun:test";
+import { rotatedRows } from "../../runs.ts";
 import { gatherResult, type Pgpool, type RawClient, Scope, superuser } from "../harness/harness.ts";
 import { LoadBalanceFixture } from "../harness/load_balance_fixture.ts";
 import { bind, execute, parse, sync } from "../harness/messages.ts";
@@ -98,7 +100,7 @@ const styles: Record<string, Style> = {
   },
 };
 
-describe.each(["session", "transaction"] as const)("pool_mode = %s", (mode) => {
+describe.each(rotatedRows(["session", "transaction"]))("pool_mode = %s", (mode) => {
   const inSession = (body: (client: RawClient) => Promise<void>) =>
     fixture.session(body, { user: superuser }, pools[mode]);
   const portOf = (node: 0 | 1) => String(fixture.nodes[node].port);

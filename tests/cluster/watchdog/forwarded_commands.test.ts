@@ -1,5 +1,7 @@
 /** A node command that is sent to a standby pgpool takes effect, or fails and names the leader. */
+
 import { expect } from "bun:test";
+import { rotatedRows } from "../../runs.ts";
 import { EtcdMembers } from "../harness/etcd.ts";
 import { pcp, primaryOf, statuses } from "../harness/failover_fixture.ts";
 import { eventually, Postgres, Scope, superuser, testNeeding } from "../harness/harness.ts";
@@ -7,7 +9,7 @@ import { WatchdogCluster } from "../harness/watchdog_cluster.ts";
 
 const clusterTest = await testNeeding("postgres", "dist/pgpool", "etcd");
 
-for (const store of ["watchdog", "etcd"])
+for (const store of rotatedRows(["watchdog", "etcd"]))
   clusterTest(
     `the leader's result reaches the operator, with ${store}`,
     async () => {

@@ -1,6 +1,8 @@
 /** Behavior of the other pgpools while the leader runs a slow failover_command for the primary. */
+
 import { expect } from "bun:test";
 import { rmSync, writeFileSync } from "node:fs";
+import { rotatedRows } from "../../runs.ts";
 import { CertificateAuthority } from "../harness/certificate_authority.ts";
 import { EtcdMembers } from "../harness/etcd.ts";
 import { type Config, Load, pcp, primaryOf, script } from "../harness/failover_fixture.ts";
@@ -87,7 +89,7 @@ async function untilPrimary(nodes: readonly WatchdogNode[], wanted: number): Pro
   }
 }
 
-for (const store of ["watchdog", "etcd"] as const) {
+for (const store of rotatedRows(["watchdog", "etcd"])) {
   tests[store](
     `${store}: clients of the others leave a detached primary at once, and wait for the next one`,
     async () => {
@@ -131,10 +133,13 @@ for (const store of ["watchdog", "etcd"] as const) {
   );
 }
 
-for (const [store, workers] of [
-  ["watchdog", 2],
-  ["etcd", 1],
-] as const) {
+for (const [store, workers] of rotatedRows(
+  [
+    ["watchdog", 2],
+    ["etcd", 1],
+  ],
+  1,
+)) {
   tests[store](
     `${store}: clients of a pgpool in a smart stop follow a switchover, and it does not count for the quorum`,
     async () => {
@@ -293,7 +298,7 @@ tests.watchdog(
   180_000,
 );
 
-for (const store of ["watchdog", "etcd"] as const) {
+for (const store of rotatedRows(["watchdog", "etcd"])) {
   tests[store](
     `${store}: while the leader searches for a primary clients of the others wait, and the next leader goes on`,
     async () => {

@@ -4,6 +4,7 @@
  */
 
 import { expect } from "bun:test";
+import { rotatedRows } from "../../runs.ts";
 import { Load, script } from "../harness/failover_fixture.ts";
 import { eventually, Postgres, RawClient, Scope, testNeeding } from "../harness/harness.ts";
 import {
@@ -18,7 +19,7 @@ import { WatchdogCluster } from "../harness/watchdog_cluster.ts";
 
 const recoveryTest = await testNeeding("dist/pgpool", "postgres (system)");
 
-for (const fate of ["stands still", "dies"] as const) {
+for (const fate of rotatedRows(["stands still", "dies"])) {
   recoveryTest(
     `all pgpools block writes during the copy and write to the node afterwards, although the leader ${fate}`,
     async () => {

@@ -6,7 +6,7 @@ import { expect, test } from "bun:test";
 import * as fc from "fast-check";
 import { SharedFastPathCache } from "../../../proxy/session/forwarding/fast_path/fast_path_cache.ts";
 import { concat } from "../fixture.ts";
-import { numRuns, seed, timeoutMs } from "../model/model_runner.ts";
+import { runParameters, timeoutMs } from "../model/model_runner.ts";
 import { bind, describeOf, execute, parse, query, sync } from "../model/model_scripts.ts";
 import { anyEvent, runScenario, type Step } from "./fast_path_runner.ts";
 
@@ -122,7 +122,7 @@ test(
           expect(receivedFrom("relayed")).toEqual(receivedFrom("single"));
         },
       ),
-      { seed, numRuns: Math.ceil(numRuns / 6) },
+      runParameters(6),
     );
   },
   timeoutMs,

@@ -8,7 +8,7 @@ import { commandComplete } from "../../../core/wire/backend.ts";
 import { readyWith } from "../../../proxy/session/protocol/messages.ts";
 import { IN_TRANSACTION } from "../../../proxy/session/protocol/pending_response.ts";
 import { concat, Fixture } from "../fixture.ts";
-import { numRuns, seed, timeoutMs } from "../model/model_runner.ts";
+import { runParameters, timeoutMs } from "../model/model_runner.ts";
 import { bind, describeOf, execute, parse, query, sync } from "../model/model_scripts.ts";
 import { fastPathOf } from "./fast_path_of.ts";
 import {
@@ -200,7 +200,7 @@ test(
         );
         expectSame(setUp, steps);
       }),
-      { seed, numRuns: Math.ceil(numRuns / 3) },
+      runParameters(3),
     );
   },
   timeoutMs,

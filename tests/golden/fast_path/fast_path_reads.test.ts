@@ -4,7 +4,7 @@ import * as fc from "fast-check";
 import { nodeId } from "../../../core/base/state.ts";
 import { SharedFastPathCache } from "../../../proxy/session/forwarding/fast_path/fast_path_cache.ts";
 import { concat, Fixture } from "../fixture.ts";
-import { numRuns, seed, timeoutMs } from "../model/model_runner.ts";
+import { runParameters, timeoutMs } from "../model/model_runner.ts";
 import { bind, execute, parse, query, sync } from "../model/model_scripts.ts";
 import {
   allEvents,
@@ -138,7 +138,7 @@ test(
         const scenario = { ...setUp, steps: [...first, ...others] };
         expect(runScenario(scenario, true).received).toEqual(runScenario(scenario, false).received);
       }),
-      { seed, numRuns },
+      runParameters(),
     );
   },
   timeoutMs,

@@ -7,7 +7,7 @@ import * as fc from "fast-check";
 import { nodeId } from "../../../core/base/state.ts";
 import { casesForRow } from "../../runs.ts";
 import { concat, Fixture } from "../fixture.ts";
-import { numRuns, seed, timeoutMs } from "../model/model_runner.ts";
+import { runParameters, timeoutMs } from "../model/model_runner.ts";
 import { bind, describeOf, execute, parse, query, sync } from "../model/model_scripts.ts";
 import {
   allEvents,
@@ -157,7 +157,7 @@ test(
         });
         expectSame(setUp, [...learned(setUp.protocol), ...later]);
       }),
-      { seed, numRuns: Math.ceil(numRuns / 3) },
+      runParameters(3),
     );
   },
   timeoutMs,

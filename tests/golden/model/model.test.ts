@@ -7,7 +7,14 @@ import * as fc from "fast-check";
 import { QueryCache } from "../../../proxy/query_cache/query_cache.ts";
 import { cacheParams } from "../../proxy/query_cache/cache_params.ts";
 import type { Settings } from "../../proxy/routing/rules.ts";
-import { check, checkInTurn, numRuns, randomFraction, seed, timeoutMs } from "./model_runner.ts";
+import {
+  check,
+  checkInTurn,
+  numRuns,
+  randomFraction,
+  runParameters,
+  timeoutMs,
+} from "./model_runner.ts";
 import {
   bind,
   block,
@@ -50,7 +57,7 @@ describe("a cluster responds like a single PostgreSQL", () => {
             fc.array(randomFraction, { minLength: 1, maxLength: 4 }),
             (script, moves, draws) => check({ nodes }, script, moves, draws),
           ),
-          { seed, numRuns },
+          runParameters(),
         );
       },
       timeoutMs,
@@ -87,7 +94,7 @@ describe("a cluster responds like a single PostgreSQL", () => {
             checkInTurn({ ...cluster, ...more }, [...turns, shown], draws);
           },
         ),
-        { seed, numRuns },
+        runParameters(),
       );
     },
     timeoutMs,
@@ -110,7 +117,7 @@ describe("a cluster responds like a single PostgreSQL", () => {
             else check(cluster, script, moves, draws);
           },
         ),
-        { seed, numRuns },
+        runParameters(),
       );
     },
     timeoutMs,
@@ -130,7 +137,7 @@ describe("a cluster responds like a single PostgreSQL", () => {
             check({ nodes, shares, readConsistency: "global" }, script, moves, draws);
           },
         ),
-        { seed, numRuns: Math.ceil(numRuns / 4) },
+        runParameters(4),
       );
     },
     timeoutMs,
@@ -155,7 +162,7 @@ describe("a cluster responds like a single PostgreSQL", () => {
             hits += cache.hits;
           },
         ),
-        { seed, numRuns },
+        runParameters(),
       );
       expect(hits).toBeGreaterThan(numRuns / 2);
     },
@@ -188,7 +195,7 @@ describe("a cluster responds like a single PostgreSQL", () => {
             checkInTurn({ nodes, cache, readConsistency }, [...repeated, [copyDone, sync]], draws);
           },
         ),
-        { seed, numRuns },
+        runParameters(),
       );
     },
     timeoutMs,

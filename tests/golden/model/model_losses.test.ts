@@ -10,7 +10,7 @@ import { decodeFrontend, encodeFrontend } from "../../../core/wire/frontend.ts";
 import { traceBackend, traceFrontend } from "../../core/wire/trace.ts";
 import { concat, Fixture, type FixtureNode } from "../fixture.ts";
 import { anyMove, FaultInjector, type Move } from "./model_faults.ts";
-import { numRuns, Report, runDirect, seed, timeoutMs, traceOf } from "./model_runner.ts";
+import { Report, runDirect, runParameters, timeoutMs, traceOf } from "./model_runner.ts";
 import { copyDone, query, type Script, steady, sync } from "./model_scripts.ts";
 
 const conclusions = (lines: readonly string[]) =>
@@ -87,7 +87,7 @@ test(
         fc.constantFrom([0], [1], [0, 1], [1, 0]),
         checkLosses,
       ),
-      { seed, numRuns },
+      runParameters(),
     );
   },
   timeoutMs,
@@ -318,7 +318,7 @@ test(
         fc.array(anyMove, { minLength: 1, maxLength: 80, size: "max" }),
         checkWrites,
       ),
-      { seed, numRuns },
+      runParameters(),
     );
   },
   timeoutMs,

@@ -4,7 +4,7 @@ import * as fc from "fast-check";
 import { messageOf } from "../conversation.ts";
 import { concat, Fixture } from "../fixture.ts";
 import { anyLoss, lostAtEachStep } from "./model_loss_steps.ts";
-import { numRuns, seed, timeoutMs } from "./model_runner.ts";
+import { runParameters, timeoutMs } from "./model_runner.ts";
 
 const bytesOf = (line: string) => concat(line.split(" | ").map(messageOf));
 const run = (sql: string) => `P "" ${sql} | B "" "" | E ""`;
@@ -70,11 +70,9 @@ function check({ nodes, shares, script, loss }: Case): void {
 test(
   "no write after a lost BEGIN is committed by itself",
   async () => {
-    const options = { seed, numRuns: Math.ceil(numRuns / 3) };
-    await fc.assert(fc.property(anyCase, check), {
-      ...options,
-      examples: [[beforeStandbyAnswers]],
-    });
+    const property = fc.property(anyCase, check);
+    await fc.assert(property, { numRuns: 1, examples: [[beforeStandbyAnswers]] });
+    await fc.assert(property, runParameters(3));
   },
   timeoutMs,
 );

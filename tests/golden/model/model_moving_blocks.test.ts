@@ -2,7 +2,7 @@
 
 import { test } from "bun:test";
 import * as fc from "fast-check";
-import { check, checkInTurn, numRuns, seed, timeoutMs } from "./model_runner.ts";
+import { check, checkInTurn, runParameters, timeoutMs } from "./model_runner.ts";
 import {
   bind,
   block,
@@ -52,7 +52,8 @@ test.each([
       if (waits) checkInTurn(cluster, turns, [0.5]);
       else check(cluster, turns.flat(), [], [0.5]);
     });
-    await fc.assert(property, { seed, numRuns, examples: [[recovery, true]] });
+    await fc.assert(property, { numRuns: 1, examples: [[recovery, true]] });
+    await fc.assert(property, runParameters());
   },
   timeoutMs,
 );

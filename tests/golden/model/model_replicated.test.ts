@@ -9,9 +9,8 @@ import { encodeBackend, errorResponse } from "../../../core/wire/backend.ts";
 import { FRONTEND } from "../../../core/wire/codes.ts";
 import { FrameDecoder } from "../../../core/wire/frame.ts";
 import type { NodeLink } from "../../../proxy/session/protocol/pending_response.ts";
-import { scaledRuns } from "../../runs.ts";
 import { concat, Fixture, type FixtureNode } from "../fixture.ts";
-import { check, randomFraction, seed, timeoutMs, numRuns as usualRuns } from "./model_runner.ts";
+import { check, randomFraction, runParameters, timeoutMs } from "./model_runner.ts";
 import {
   bind,
   block,
@@ -27,9 +26,6 @@ import {
   single,
   sync,
 } from "./model_scripts.ts";
-
-/** Unless FC_RUNS says otherwise, these slow models run fewer times than the others. */
-const numRuns = "FC_RUNS" in process.env ? usualRuns : scaledRuns(150);
 
 const cases: readonly (readonly [title: string, script: Script])[] = [
   [
@@ -179,7 +175,7 @@ describe("replicated servers respond like a single one", () => {
             fc.array(randomFraction, { minLength: 1, maxLength: 4 }),
             (script, moves, draws) => check(cluster, script, moves, draws),
           ),
-          { seed, numRuns },
+          runParameters(2),
         );
       },
       timeoutMs,
@@ -433,7 +429,7 @@ test.each([
         fc.array(randomFraction, { minLength: 1, maxLength: 4 }),
         leave,
       ),
-      { seed, numRuns },
+      runParameters(2),
     );
   },
   timeoutMs,

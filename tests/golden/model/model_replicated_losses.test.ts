@@ -8,10 +8,9 @@ import type { ClusteringMode } from "../../../core/base/state.ts";
 import { FrameDecoder, frameOf } from "../../../core/wire/frame.ts";
 import { decodeFrontend } from "../../../core/wire/frontend.ts";
 import { traceFrontend } from "../../core/wire/trace.ts";
-import { scaledRuns } from "../../runs.ts";
 import { concat, Fixture, type FixtureNode } from "../fixture.ts";
 import { likeOneServer, responsesOf } from "./model_loss_errors.ts";
-import { Report, randomFraction, seed, timeoutMs, numRuns as usualRuns } from "./model_runner.ts";
+import { Report, randomFraction, runParameters, timeoutMs } from "./model_runner.ts";
 import {
   bind,
   closeOf,
@@ -28,8 +27,6 @@ import {
   sync,
 } from "./model_scripts.ts";
 
-/** Unless FC_RUNS says otherwise, these slow models run fewer times than the others. */
-const numRuns = "FC_RUNS" in process.env ? usualRuns : scaledRuns(150);
 const nodes = 3;
 
 type Move =
@@ -308,7 +305,7 @@ test.each([
         fc.array(randomFraction, { minLength: 1, maxLength: 4 }),
         (script, moves, draws) => check(script, moves, draws, mode),
       ),
-      { seed, numRuns },
+      runParameters(2),
     );
   },
   timeoutMs,

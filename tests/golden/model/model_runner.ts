@@ -8,7 +8,7 @@ import { replicates } from "../../../core/base/state.ts";
 import { FrameDecoder, frameOf } from "../../../core/wire/frame.ts";
 import { StatementCache } from "../../../proxy/session/statements/statement_cache.ts";
 import { traceBackend, traceFrontend } from "../../core/wire/trace.ts";
-import { scaledRuns } from "../../runs.ts";
+import { propertyRuns } from "../../runs.ts";
 import { concat, Fixture, type FixtureOptions } from "../fixture.ts";
 import { enablePooling } from "../mock_leases.ts";
 import { type Losses, ModelPostgres } from "./model_postgres.ts";
@@ -18,7 +18,15 @@ import { ModelStore } from "./model_sql.ts";
 // CI uses a fixed seed. For other cases: FC_SEED=$RANDOM FC_RUNS=20000 bun test …
 const { FC_SEED, FC_RUNS } = process.env;
 export const seed = Number(FC_SEED ?? 20_261_122);
-export const numRuns = Number(FC_RUNS ?? scaledRuns(300));
+const FULL_RUNS = 300;
+
+/** Parameters of `fc.assert`. A costly property has a `divisor` for its number of runs. */
+export function runParameters(divisor = 1) {
+  const override = FC_RUNS && String(Math.ceil(Number(FC_RUNS) / divisor));
+  return { seed, ...propertyRuns(Math.ceil(FULL_RUNS / divisor), override) };
+}
+
+export const { numRuns } = runParameters();
 /** About one second each on an idle machine. */
 export const timeoutMs = Math.max(180_000, numRuns * 60);
 

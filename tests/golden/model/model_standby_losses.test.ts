@@ -6,7 +6,7 @@ import { messageOf } from "../conversation.ts";
 import { concat, Fixture } from "../fixture.ts";
 import { likeOneServer, reportsLoss, responsesOf } from "./model_loss_errors.ts";
 import { anyLoss, type Loss, lostAtEachStep } from "./model_loss_steps.ts";
-import { numRuns, seed, timeoutMs, traceOf } from "./model_runner.ts";
+import { runParameters, timeoutMs, traceOf } from "./model_runner.ts";
 import { mixed, mixedWithNames, query, type Script, transactions } from "./model_scripts.ts";
 
 /** These show what has lasted. */
@@ -80,7 +80,7 @@ test(
     const anyScript = fc
       .oneof(mixed(), mixedWithNames, transactions)
       .map((script) => script.filter(([type]) => type !== FRONTEND.Close));
-    const options = { seed, numRuns: Math.ceil(numRuns / 3) };
+    const options = runParameters(3);
     await fc.assert(
       fc.property(fc.boolean(), anyScript, anyLoss(fc.constantFrom(1, 2)), check),
       options,

@@ -8,7 +8,7 @@ import { encodeFrontend } from "../../../core/wire/frontend.ts";
 import { decodeText, encodeText } from "../../../core/wire/text.ts";
 import { MessageBudget } from "../../../proxy/session/handler/message_budget.ts";
 import { Fixture } from "../fixture.ts";
-import { check, numRuns, randomFraction, seed, timeoutMs } from "./model_runner.ts";
+import { check, randomFraction, runParameters, timeoutMs } from "./model_runner.ts";
 import { block, copyDone, sync } from "./model_scripts.ts";
 
 /** pgpool cannot know the name that a query prepares unless it has analyzed the query. */
@@ -27,7 +27,7 @@ test(
         (nodes, wholeSizeMax, script, moves, draws) =>
           check({ nodes, wholeSizeMax }, script, moves, draws),
       ),
-      { seed, numRuns },
+      runParameters(),
     );
   },
   timeoutMs,
@@ -49,7 +49,7 @@ test(
           expect(messageBudget.freeBytes).toBe(bytes);
         },
       ),
-      { seed, numRuns },
+      runParameters(),
     );
   },
   timeoutMs,

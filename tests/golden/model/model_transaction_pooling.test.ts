@@ -18,7 +18,7 @@ import { memoryEngine } from "../../proxy/memory_engine.ts";
 import { configOf } from "../../proxy/routing/rules.ts";
 import { concat, parser } from "../fixture.ts";
 import { GUARD_SQL, greeting, SharedServer } from "../shared_server.ts";
-import { isSame, numRuns, Report, runDirect, seed, timeoutMs, traceOf } from "./model_runner.ts";
+import { isSame, Report, runDirect, runParameters, timeoutMs, traceOf } from "./model_runner.ts";
 import { block, copyDone, message, query, reading, type Script, sync } from "./model_scripts.ts";
 import { ModelStore } from "./model_sql.ts";
 
@@ -58,7 +58,7 @@ test.each([
         fc.noShrink(fc.nat()),
         (talks, luck) => new Play(nodes, size, luck).check(talks),
       ),
-      { seed, numRuns: Math.ceil(numRuns / 5) },
+      runParameters(5),
     ),
   timeoutMs,
 );
@@ -125,7 +125,7 @@ test.each([
           guarded += play.guardChecks;
         },
       ),
-      { seed, numRuns: Math.ceil(numRuns / 5) },
+      runParameters(5),
     );
     expect(guarded).toBeGreaterThan(0);
   },

@@ -8,7 +8,7 @@ import { encodeBackend } from "../../../core/wire/backend.ts";
 import type { Observer } from "../../../proxy/session/handler/ports.ts";
 import { Fixture, type FixtureNode } from "../fixture.ts";
 import { MODEL_TIME } from "../model/model_postgres.ts";
-import { numRuns, seed, timeoutMs } from "../model/model_runner.ts";
+import { runParameters, timeoutMs } from "../model/model_runner.ts";
 import {
   bind,
   block,
@@ -203,7 +203,7 @@ describe("the fast path matches the general path", () => {
               expect(receivedIn(nodes, false, scenario)).toEqual(receivedIn(nodes, true, scenario));
             },
           ),
-          { seed, numRuns },
+          runParameters(),
         );
       },
       timeoutMs,

@@ -28,7 +28,7 @@ import { Failover } from "../../../proxy/failover/failover.ts";
 import { HealthChecks } from "../../../proxy/failover/health/health_check.ts";
 import { Reattacher } from "../../../proxy/failover/health/reattacher.ts";
 import { randomOf } from "../../random.ts";
-import { scaledRuns } from "../../runs.ts";
+import { firstRun, scaledRuns } from "../../runs.ts";
 
 /** How a lost primary is replaced; or the mode in which there is none. */
 type Method = "command" | "promote" | "promote after fencing" | "native replication";
@@ -634,7 +634,7 @@ describe("the control plane converges after any server faults", () => {
   const { SIM_RUNS, SIM_SEED } = process.env;
   const runs = Number(SIM_RUNS ?? scaledRuns(25));
   // The gate asks the same questions each time; for others: SIM_SEED=$RANDOM SIM_RUNS=1000 bun test …
-  const first = Number(SIM_SEED ?? 20_261_122);
+  const first = Number(SIM_SEED ?? 20_261_122 + firstRun(25));
   const methods = ["command", "promote", "promote after fencing", "native replication"] as const;
   for (const method of methods) {
     test(`${isNative(method) ? "in" : "with failover_method ="} ${method} (SIM_SEED=${first} SIM_RUNS=${runs})`, async () => {

@@ -4,11 +4,11 @@
  * drift, backends that fail and are recovered. `SIM_SEED=n SIM_RUNS=1000` runs other seeds.
  */
 import { describe, expect, test } from "bun:test";
-import { scaledRuns } from "../../runs.ts";
+import { firstRun, scaledRuns } from "../../runs.ts";
 import { simulateEtcd } from "./faults.ts";
 
 const { SIM_SEED, SIM_RUNS } = process.env;
-const SEED = Number(SIM_SEED ?? 1);
+const SEED = Number(SIM_SEED ?? 1 + firstRun(200));
 const RUNS = Number(SIM_RUNS ?? scaledRuns(200));
 const RUNS_PER_TEST = 10;
 const STORY_LINES = 60;

@@ -6,11 +6,11 @@
  */
 import { describe, expect, test } from "bun:test";
 import { type Lease, STRICT_LEASE } from "../../../watchdog/election/node.ts";
-import { scaledRuns } from "../../runs.ts";
+import { firstRun, scaledRuns } from "../../runs.ts";
 import { simulate } from "./faults.ts";
 
 const { SIM_SEED, SIM_RUNS } = process.env;
-const SEED = Number(SIM_SEED ?? 1);
+const SEED = Number(SIM_SEED ?? 1 + firstRun(200));
 const RUNS = Number(SIM_RUNS ?? scaledRuns(200));
 const RUNS_PER_TEST = 10;
 /** Worst seen in 24,000 runs: 28 s. */

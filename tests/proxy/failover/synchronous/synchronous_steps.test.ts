@@ -7,7 +7,7 @@ import { parseSynchronousRecord } from "../../../../core/failover/synchronous/sy
 import { fileRecordStore } from "../../../../proxy/failover/synchronous/file_record_store.ts";
 import { runSynchronousSteps } from "../../../../proxy/failover/synchronous/synchronous_steps.ts";
 import { type Rng, rngOf } from "../../../random.ts";
-import { scaledRuns } from "../../../runs.ts";
+import { firstRun, scaledRuns } from "../../../runs.ts";
 
 type Mode = "on" | "strict";
 
@@ -167,7 +167,7 @@ test.each<Mode>(["on", "strict"])(
   async (mode) => {
     const runs = scaledRuns(300);
     let protectedSteps = 0;
-    for (let seed = 1; seed <= runs; seed++) protectedSteps += await simulate(seed, mode);
+    for (let i = 1; i <= runs; i++) protectedSteps += await simulate(firstRun(300) + i, mode);
     expect(protectedSteps).toBeGreaterThan(100 * runs);
   },
   120_000,
