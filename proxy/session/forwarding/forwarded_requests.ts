@@ -30,7 +30,7 @@ import type { ForwardingOptions } from "./session_parts.ts";
 import { SessionParts } from "./session_parts.ts";
 
 export class ForwardedRequests implements RequestHandler {
-  /** Set after a stateless request, and cleared on any other message. */
+  /** A copy of `RouteLearner.fastPath`, which saves two memory loads per request. */
   fastPath: FastPath | undefined;
   transactionNumber = 0;
   readonly router: SessionRouter;
@@ -156,7 +156,7 @@ export class ForwardedRequests implements RequestHandler {
     this.router.fence?.onClientData();
     if (!this.inTransaction && !this.isClientWaiting) this.transactionNumber++;
     if (this.router.isAdaptive && !this.isClientWaiting)
-      balanceReads(this.#parts, this.#parts.stateless.learner);
+      balanceReads(this.#parts, this.#parts.learner);
     if (this.fastPath?.fromClient(chunk) === true) {
       this.#parts.largeUnnamed?.onMessages(chunk, 0, chunk.length);
       return;
@@ -164,6 +164,7 @@ export class ForwardedRequests implements RequestHandler {
     this.catchUp();
     this.#parts.stream.receive(chunk);
     this.#parts.block.setIdle(!this.isClientWaiting);
+    this.fastPath = this.#parts.learner.fastPath;
   }
 
   fromNode(link: NodeLink, chunk: Uint8Array): void {
@@ -175,6 +176,7 @@ export class ForwardedRequests implements RequestHandler {
       return;
     }
     this.#parts.responses.receive(link, chunk);
+    this.fastPath = this.#parts.learner.fastPath;
   }
 
   clientDrained(): void {
@@ -214,7 +216,7 @@ export class ForwardedRequests implements RequestHandler {
 
   refreshClientSink(): boolean {
     this.fastPath = undefined;
-    this.#parts.stateless.learner.clear();
+    this.#parts.learner.clear();
     this.#parts.responses.client = this.#parts.ports.client;
     return !this.#parts.responses.midMessage;
   }
@@ -222,7 +224,8 @@ export class ForwardedRequests implements RequestHandler {
   clearRequestCache(): void {
     this.catchUp();
     this.fastPath = undefined;
-    this.#parts.stateless.clear();
+    this.#parts.learner.clear();
+    this.#parts.recentParses.clear();
     this.router.stateless.clearPrivate();
     this.#parts.responses.clearSpares();
   }
@@ -236,7 +239,7 @@ export class ForwardedRequests implements RequestHandler {
         this.nodesChanged();
     } else if (router.isAdaptive && !this.inTransaction) {
       this.catchUp();
-      if (responses.empty && balanceReads(this.#parts, this.#parts.stateless.learner, true))
+      if (responses.empty && balanceReads(this.#parts, this.#parts.learner, true))
         this.nodesChanged();
     }
   }
@@ -278,7 +281,7 @@ export class ForwardedRequests implements RequestHandler {
   nodesChanged(): void {
     this.catchUp();
     const { stream } = this.#parts;
-    if (!this.#parts.responses.empty) this.#parts.responses.leaveSteadyState(); // `onDrained` must follow the response
+
     if (this.#parts.ended || !this.#parts.responses.empty || stream.isReading) return;
     // A drain may have been waiting for settings to be inspected.
     if (this.#parts.nodes.isPooled && !this.#parts.segment.isOpen) this.#parts.retiring?.drop();

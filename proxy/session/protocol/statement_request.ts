@@ -1,7 +1,7 @@
 /**
  * Recognizes the messages with which drivers run one statement in the extended protocol: `[Parse] Bind
- * [Describe] Execute Sync`, with the unnamed portal. They are handled together like a simple query. Other
- * messages are handled one by one.
+ * [Describe] Execute Sync`, with the unnamed portal. The fast path and the query cache treat
+ * them like a simple query.
  */
 
 import { FRONTEND, TARGET } from "../../../core/wire/codes.ts";

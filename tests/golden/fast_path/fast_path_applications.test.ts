@@ -44,7 +44,7 @@ const setUps = protocols.flatMap((protocol) =>
 
 test.each(setUps)("all statements use the fast path: %j", ({ protocol, shares }) => {
   const fastPathCountOf = (steps: readonly Step[]) =>
-    runScenario({ nodes: 1, shares }, steps, "relayed").relayed;
+    runScenario({ nodes: 1, shares }, steps, "fast").relayed;
   const before = fastPathCountOf(learned(protocol));
   expect(fastPathCountOf([...learned(protocol), ...round(protocol)]) - before).toBe(
     round(protocol).length,
@@ -57,10 +57,10 @@ test.each(["simple", "extended"] as const)(
     const cluster = { nodes: 2, commonRequests: new SharedFastPathCache() };
     const reads = work.filter((at) => texts[at]?.startsWith("SELECT"));
     const steps = reads.map((at): Step => [requestOf(protocol, at)]);
-    runScenario(cluster, [...steps, ...steps], "relayed");
+    runScenario(cluster, [...steps, ...steps], "fast");
     const first: Step[] = [[query("SELECT 5")], [query("SELECT 5")], [query("SELECT 5")]];
     const fastPathCountOf = (...more: Step[]) =>
-      runScenario(cluster, [...first, ...more], "relayed").relayed;
+      runScenario(cluster, [...first, ...more], "fast").relayed;
     fastPathCountOf();
     const before = fastPathCountOf();
     expect(fastPathCountOf(...steps) - before).toBe(steps.length);
@@ -82,7 +82,7 @@ test.each([[["BEGIN", "SAVEPOINT a", "RELEASE a", "COMMIT"]], [[";"]]])(
           [query("SELECT 5")],
           ...more,
         ],
-        "relayed",
+        "fast",
       ).relayed;
     expect(fastPathCountOf(...round("simple")) - fastPathCountOf()).toBe(round("simple").length);
   },
@@ -113,13 +113,13 @@ test(
               ...events,
             ],
           );
-          const receivedFrom = (variant: "relayed" | "single") =>
+          const receivedFrom = (variant: "fast" | "uncached") =>
             runScenario(
               { nodes, shares, slowClientReads: nodes > 1 },
               [...learned(protocol), ...later],
               variant,
             ).received;
-          expect(receivedFrom("relayed")).toEqual(receivedFrom("single"));
+          expect(receivedFrom("fast")).toEqual(receivedFrom("uncached"));
         },
       ),
       runParameters(6),

@@ -94,9 +94,9 @@ const setUps = (Object.keys(drivers) as Driver[]).flatMap((driver) =>
 function expectSame(given: SetUp, later: readonly Step[]) {
   const setUp = { ...given, slowClientReads: true, mindsQueries: true };
   const steps = [...learned(setUp), ...later];
-  const { received, stepsInTransactions: splitSteps } = runScenario(setUp, steps, "relayed");
+  const { received, stepsInTransactions: splitSteps } = runScenario(setUp, steps, "fast");
   // The relay's late BEGIN holds without a Sync, also when the primary is lost before the statement after it is answered.
-  expect(received).toEqual(runScenario({ ...setUp, splitSteps }, steps, "single").received);
+  expect(received).toEqual(runScenario({ ...setUp, splitSteps }, steps, "uncached").received);
 }
 
 test.each(setUps)("each request uses the fast path: %j", (setUp) => {
@@ -109,7 +109,7 @@ test.each(setUps)("each request uses the fast path: %j", (setUp) => {
     transactions.filter((sqls) => setUp.nodes === 1 || !usesBoth(sqls)),
   );
   const fastPathCountOf = (...more: Step[]) =>
-    runScenario(setUp, [...learned(setUp), ...steps, ...more], "relayed").relayed;
+    runScenario(setUp, [...learned(setUp), ...steps, ...more], "fast").relayed;
   expect(fastPathCountOf(...steps) - fastPathCountOf()).toBe(steps.length);
   expectSame(setUp, steps);
 });
@@ -129,7 +129,7 @@ test.each(setUps.filter(({ driver }) => driver.startsWith("pgjdbc")))(
   (setUp) => {
     const [first] = chunksOf(setUp, ["BEGIN", write]);
     const steps: Step[] = [...learned(setUp), [first as Uint8Array, "a lost primary"]];
-    for (const variant of ["relayed", "whole", "single"] as const)
+    for (const variant of ["fast", "general", "uncached"] as const)
       expect([
         variant,
         runScenario(setUp, steps, variant).received.output["client"]?.at(-1),

@@ -43,7 +43,7 @@ type Played = {
 
 function runScenario({ nodes, shares, protocol, steps }: Played, relays: boolean) {
   const requests = steps.map(([value, ...events]) => [readOf(protocol, value), ...events] as const);
-  return playRequests({ nodes, shares }, requests, relays ? "relayed" : "whole");
+  return playRequests({ nodes, shares }, requests, relays ? "fast" : "general");
 }
 
 const calm = (count: number): Step[] =>
@@ -76,14 +76,14 @@ test.each(setUps.filter(({ shares }) => shares))(
   ({ protocol, ...cluster }) => {
     const read = (value: number) => readOf(protocol, value);
     const commonRequests = new SharedFastPathCache();
-    playRequests({ ...cluster, commonRequests }, [[read(1)], [read(2)]], "relayed");
-    // Only a lasting statement uses the fast path.
-    const promotion = protocol === "prepared" ? ([[read(1)], [read(2)]] as const) : [];
+    playRequests({ ...cluster, commonRequests }, [[read(1)], [read(2)]], "fast");
+
     const playAll = (event: Event, variant: Variant) =>
       playRequests(
         { ...cluster, commonRequests },
         [
-          ...promotion,
+          [read(1)],
+          [read(2)],
           [query("SELECT true"), "nothing", "no free connection"],
           [read(1), event, "a free connection"],
           [read(20)],
@@ -91,9 +91,9 @@ test.each(setUps.filter(({ shares }) => shares))(
         ],
         variant,
       );
-    expect(playAll("nothing", "relayed").relayed).toBe(3);
+    expect(playAll("nothing", "fast").relayed).toBe(3);
     for (const event of allEvents)
-      expect(playAll(event, "relayed").received, event).toEqual(playAll(event, "single").received);
+      expect(playAll(event, "fast").received, event).toEqual(playAll(event, "uncached").received);
   },
 );
 

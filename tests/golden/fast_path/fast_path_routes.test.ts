@@ -65,7 +65,7 @@ test("a Parse is decoded in each client's current encoding", () => {
   run(fixture, request, 2);
   const other = new Fixture({ nodes: 1, commonRequests });
   run(other, request);
-  expect(other.statements[0]).toBe(sql);
+  expect(other.statements).toContain(sql);
 });
 
 test("the routes do not keep many long statements that the client has closed", () => {

@@ -133,8 +133,8 @@ export const anyEvent = fc.oneof(
 /** A request, and what happens before and after its answer. */
 export type Step = readonly [request: Uint8Array, before?: Event | readonly Event[], after?: Event];
 
-/** `fastPath`: as in production. `whole`: nothing is relayed. `single`: each message is handled alone. */
-export type Variant = "relayed" | "whole" | "single";
+/** `fast`: as in production. `general`: without the fast path. `uncached`: also without cached routes. */
+export type Variant = "fast" | "general" | "uncached";
 
 /**
  * What a server is asked to do, a line for each message. The relay passes the Describe of a BEGIN or COMMIT to both of two
@@ -188,7 +188,7 @@ export function runScenario(options: RunOptions, steps: readonly Step[], variant
   // Otherwise each variant would check the name when it first uses a node's model.
   for (const { absentNames } of fixture.router.catalog.database.sources)
     absentNames.set("relationt", true);
-  if (variant === "single") session.observer = { fromClient() {}, fromNode() {}, toNode() {} };
+  if (variant === "uncached") session.observer = { fromClient() {}, fromNode() {}, toNode() {} };
   const states: string[] = [];
   let relayed = 0;
   /** The steps that were relayed in an open transaction, or after a late BEGIN. */
@@ -206,7 +206,7 @@ export function runScenario(options: RunOptions, steps: readonly Step[], variant
   let wasInTransaction = false;
   const settle = () => fixture.settle();
   const act = (action: () => void) => {
-    if (variant !== "relayed") leaveFastPath(session);
+    if (variant !== "fast") leaveFastPath(session);
     if (fixture.ended === undefined) action();
     if (options.shares && options.nodes > 1 && fixture.nodes[0]?.gone)
       countedUntilLoss ??= fixture.statements.length;

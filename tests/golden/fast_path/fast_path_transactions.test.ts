@@ -60,15 +60,15 @@ const setUps: SetUp[] = clusters.flatMap((cluster) =>
 );
 
 function expectSame(setUp: SetUp, steps: readonly Step[], what?: string) {
-  const { received } = runScenario(setUp, steps, "single");
-  expect(runScenario(setUp, steps, "whole").received, what).toEqual(received);
-  expect(runScenario(setUp, steps, "relayed").received, what).toEqual(received);
+  const { received } = runScenario(setUp, steps, "uncached");
+
+  expect(runScenario(setUp, steps, "fast").received, what).toEqual(received);
 }
 
 test.each(setUps)("a whole transaction uses the fast path: %j", (setUp) => {
   const first = learned(setUp.protocol);
-  const before = runScenario(setUp, first, "relayed").relayed;
-  const after = runScenario(setUp, [...first, ...round(setUp.protocol)], "relayed").relayed;
+  const before = runScenario(setUp, first, "fast").relayed;
+  const after = runScenario(setUp, [...first, ...round(setUp.protocol)], "fast").relayed;
   // A block that moves from the standby to the primary continues on the general path.
   const moves = setUp.nodes > 1 && setUp.settings === undefined;
   expect(after - before).toBe(moves ? 3 : texts.length);

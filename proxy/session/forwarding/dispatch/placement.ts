@@ -51,7 +51,11 @@ export class Placement implements BlockView {
   }
 
   /** For the extended protocol. Returns undefined if a lookup or pending response must complete first. */
-  route({ analysis, sql }: StatementText, step: "Parse" | "Bind"): Routed | undefined {
+  route(
+    { analysis, sql }: StatementText,
+    step: "Parse" | "Bind",
+    isStateless: boolean,
+  ): Routed | undefined {
     const { internalQueries, nodes, primaryLink, router, segment } = this.#session;
     this.isGuess = false;
     const holder = this.holderFor(analysis, "extended");
@@ -61,7 +65,7 @@ export class Placement implements BlockView {
       router.lastRouted = analysis;
       return { link: primaryLink, reason: this.#segmentReason(analysis) };
     }
-    const route = router.decide(analysis, sql, "extended");
+    const route = (isStateless ? router.stateless : router).decide(analysis, sql, "extended");
     if (route.kind === "nodes") return { link: nodes.linkTo(route.main), reason: route.why };
     if (route.kind === "proxy") return { link: primaryLink, reason: "read" };
     if (step === "Parse" && this.#mustSkipLookup(analysis)) {
@@ -87,8 +91,8 @@ export class Placement implements BlockView {
     return isFirstRead && !session.isBetweenBlocks ? "read_write_transaction" : "segment";
   }
 
-  forBind(statement: Prepared): Routed | undefined {
-    if (!this.isPlaced(statement)) return this.route(statement, "Bind");
+  forBind(statement: Prepared, isStateless: boolean): Routed | undefined {
+    if (!this.isPlaced(statement)) return this.route(statement, "Bind", isStateless);
     return { link: this.#session.nodes.aliveOf(statement.links), reason: statement.why };
   }
 

@@ -9,6 +9,7 @@ import { FRONTEND } from "../../../../core/wire/codes.ts";
 import {
   hasPlan,
   isFetch,
+  looksStateless,
   mayPrepare,
   mayUseNames,
   resolvesAtExecute,
@@ -21,12 +22,15 @@ import { endsTransaction, isAllowedWhenAborted } from "../../protocol/transactio
 import { mayChangeColumns } from "../../statements/columns.ts";
 import { alreadyPrepared } from "../../statements/internal_statements.ts";
 import { isBoundAsText } from "../../statements/parameters.ts";
+import type { StatementText } from "../../statements/peek_statement.ts";
 import type { StatementEntry } from "../../statements/statement_table.ts";
 import { Prepared } from "../../statements/statements.ts";
 import type { SessionNodes } from "../dispatch/nodes.ts";
 import type { Placement } from "../dispatch/placement.ts";
 import type { StreamedMessage } from "../dispatch/streamed_message.ts";
-import type { StatelessRequests } from "../fast_path/stateless_requests.ts";
+import type { RecentParses } from "../fast_path/recent_parses.ts";
+import type { StatelessInput } from "../fast_path/stateless_request.ts";
+import { isAutocommit } from "../fast_path/stateless_request.ts";
 import { type Descriptions, hasUnstableTypes } from "../prepared/descriptions.ts";
 import type { Repreparer } from "../prepared/repreparer.ts";
 import type { ReservedNames } from "../prepared/reserved_names.ts";
@@ -54,7 +58,7 @@ export type ClientParsesContext = Pick<
   readonly nodes: SessionNodes;
   readonly block: TransactionBlock;
   readonly placement: Placement;
-  readonly stateless: StatelessRequests;
+  readonly recentParses: RecentParses;
   readonly segment: Segment;
 };
 
@@ -114,24 +118,28 @@ export class ClientParses {
   }
 
   /** `isComplete` is false for a streamed query string, which is never buffered in full. */
-  parse(bytes: Uint8Array, at: number, end: number, isComplete: boolean): boolean {
+  parse(
+    bytes: Uint8Array,
+    at: number,
+    end: number,
+    isComplete: boolean,
+    stateless: StatelessInput | undefined,
+  ): boolean {
     const session = this.#session;
-    const { block, names, placement, responses, stateless } = session;
+    const { block, names, placement, recentParses, responses } = session;
     const { descriptions, locations, repreparer, reserved } = this.#extended;
     const nameEnd = cstringEnd(bytes, at + 5, end);
     const sqlEnd = isComplete ? cstringEnd(bytes, nameEnd + 1, end) : end - 1;
     if (nameEnd < 0 || sqlEnd < 0) return session.protocolViolation(invalidString);
     const name = text(bytes, at + 5, nameEnd);
-    const sql = isComplete
-      ? session.router.decodeSql(bytes, nameEnd + 1, sqlEnd)
-      : session.router.decodePrefix(bytes, nameEnd + 1, sqlEnd);
-    const analysis = isComplete ? session.router.analysis(sql) : session.streaming.analyse(sql);
+    const parsed = stateless?.statement ?? this.#read(bytes, nameEnd + 1, sqlEnd, isComplete);
+    const { analysis, sql } = parsed;
     const isInternal =
       isAdminStatement(analysis) || names.deallocatedInternal(analysis) !== undefined;
     if (isInternal) return this.#extended.internalRequests.parse(name, analysis, sql);
     if (name !== "" && names.isInternal("S", name))
       return this.#extended.internalRequests.reject(alreadyPrepared(name));
-    if (session.ports.leases?.beforeStatement(analysis, sql, false) === "wait")
+    if (session.ports.leases?.beforeStatement(analysis, sql, isAutocommit(stateless)) === "wait")
       return session.waitDrained();
     const existing = names.statements.parsedNamed(name);
     // The earlier Parse of this name may have been discarded after an error.
@@ -158,10 +166,10 @@ export class ClientParses {
     if (isTaken && existing.shared !== undefined && !session.responses.empty)
       return session.waitDrained();
     const bySql = failed ? undefined : locations.preparedBySql(name);
-    const parsed = { analysis, sql };
+
     // Only a server with the name can report the duplicate.
     const holder = isTaken ? this.#linkForDuplicate(existing) : bySql;
-    const routed = holder ? undefined : placement.route(parsed, "Parse");
+    const routed = holder ? undefined : placement.route(parsed, "Parse", stateless !== undefined);
     const target: Target | undefined = holder
       ? this.#targetOfDuplicate(holder)
       : routed && placement.inBlock(parsed, routed, { bytes, at });
@@ -213,17 +221,31 @@ export class ClientParses {
     session.cache?.onParse(statement);
     statement.generation = session.router.catalog.generation;
     if (!isComplete) statement.origin = "long_parse";
-    if (name === "" && isComplete && sharing === undefined) stateless.parsed(statement);
+    const mayRepeat = analysis.isStateless || looksStateless(analysis);
+    if (name === "" && isComplete && sharing === undefined && mayRepeat)
+      recentParses.add(statement);
     if (!this.#mayDefineNames && !names.mayReopen) descriptions.onParse(statement);
     names.parse(statement);
     const { shared } = statement;
     if (shared !== undefined && sharing?.isGuarded) repreparer.expectClose(link, shared, statement);
     else if (shared !== undefined) repreparer.makeRoom(link, shared, statement);
     responses.expect("Parse", link, statement);
-    if (isComplete && this.#needsDescribe(statement, link, bytes, at, end))
+    if (
+      isComplete &&
+      stateless === undefined &&
+      this.#needsDescribe(statement, link, bytes, at, end)
+    )
       session.out.substitute(link, descriptions.messagesFor(statement, link), end);
     else session.out.forward(link, at, end);
     return true;
+  }
+
+  #read(bytes: Uint8Array, from: number, to: number, isComplete: boolean): StatementText {
+    const { router, streaming } = this.#session;
+    const sql = isComplete
+      ? router.decodeSql(bytes, from, to)
+      : router.decodePrefix(bytes, from, to);
+    return { sql, analysis: isComplete ? router.analysis(sql) : streaming.analyse(sql) };
   }
 
   /** The Parse may be waiting for a connection. Always returns false. */

@@ -1,5 +1,5 @@
 /**
- * Caches a client's recent unnamed statements. Drivers repeat the same Parse before each Bind, and
+ * Caches a client's recent unnamed statements that are stateless. Drivers repeat the same Parse before each Bind, and
  * comparing bytes avoids decoding it.
  */
 import { hasAt } from "../../../../core/wire/compare.ts";

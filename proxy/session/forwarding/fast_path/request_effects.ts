@@ -1,4 +1,4 @@
-/** Records a whole request's effects and pending responses in the session. */
+/** Records the effects and pending responses of a fast-path request, as the general path would have. */
 
 import type { StatementAnalysis } from "../../../../core/sql/analysis/statement_analysis.ts";
 import { hasPlan } from "../../protocol/effects.ts";
@@ -31,16 +31,9 @@ export function replaceUnnamed(
 }
 
 /** Records that the connection has the shared statement. */
-export function recordUse({ batch, link }: StatelessRequest): void {
+function recordUse({ batch, link }: StatelessRequest): void {
   const statement = batch?.statement;
   if (statement?.shared !== undefined && !statement.on.includes(link)) statement.addLink(link);
-}
-
-/** Records a sent request whose response the session must process. */
-export function recordRunning(session: RequestEffectsContext, request: StatelessRequest): void {
-  recordSent(session, request);
-  session.responses.leaveSteadyState();
-  if (endsTransaction(request.analysis)) session.nodes.blockNext();
 }
 
 function recordSent(
@@ -74,7 +67,7 @@ function portalOf(
   return portal;
 }
 
-export function recordSuccess(session: RequestEffectsContext, request: StatelessRequest): void {
+function recordSuccess(session: RequestEffectsContext, request: StatelessRequest): void {
   const { analysis, link, batch } = request;
   if (batch !== undefined && session.block.link !== undefined) {
     const portal = portalOf(request, batch);
@@ -92,7 +85,7 @@ export function recordFastPathRun(session: RequestEffectsContext, request: State
 }
 
 /** Queues pending responses for a Query, or for each message before the Sync. */
-export function expectMessages(
+function expectMessages(
   { names, responses }: RequestEffectsContext,
   request: StatelessRequest,
 ): void {
@@ -117,7 +110,9 @@ export function expectFastPath(session: RequestEffectsContext, request: Stateles
   expectMessages(session, request);
   if (request.batch !== undefined) session.responses.expect("Sync", request.link, undefined);
   recordUse(request);
-  recordRunning(session, request);
+  recordSent(session, request);
+  session.responses.leaveSteadyState();
+  if (endsTransaction(request.analysis)) session.nodes.blockNext();
 }
 
 /** Like `expectFastPath`, for the client's own BEGIN and the request after it. */

@@ -12,12 +12,14 @@ import type { NodeLink } from "../../protocol/pending_response.ts";
 import { type StatementRequest, statementRequestAt } from "../../protocol/statement_request.ts";
 import type { StatementText } from "../../statements/peek_statement.ts";
 import { Prepared } from "../../statements/statements.ts";
+import { isIdle, isStatelessRead } from "../dispatch/idle_session.ts";
 import type { SessionNodes } from "../dispatch/nodes.ts";
 import type { Extended } from "../extended/extended.ts";
 import type { Segment } from "../extended/segment.ts";
-import type { Outcome, StatelessRequests } from "../fast_path/stateless_requests.ts";
 import type { InternalQueries } from "../internal_queries/internal_queries.ts";
 import type { SessionCore } from "../session_core.ts";
+import type { CopyIn } from "../simple/copy_in.ts";
+import type { TransactionBlock } from "../transactions/transaction_block.ts";
 
 type CachedResponsesContext = Pick<
   SessionCore,
@@ -25,7 +27,8 @@ type CachedResponsesContext = Pick<
 > & {
   readonly nodes: SessionNodes;
   readonly internalQueries: InternalQueries;
-  readonly stateless: StatelessRequests;
+  readonly block: TransactionBlock;
+  readonly copyIn: CopyIn;
   readonly extended: Extended;
   readonly segment: Segment;
 };
@@ -35,17 +38,13 @@ const idleSize = readyForQuery("I").length;
 export class CachedResponses {
   readonly #session: CachedResponsesContext;
 
-  /** Chunk offset of the end of the last request served. */
-  end = 0;
-
   constructor(session: CachedResponsesContext) {
     this.#session = session;
   }
 
   /** Whether this is a stateless read in an idle session, so that its route can be cached. */
   isIdleRead(analysis: StatementAnalysis): boolean {
-    const { stateless } = this.#session;
-    return stateless.isStatelessRead(analysis) && stateless.isIdle;
+    return isStatelessRead(this.#session, analysis) && isIdle(this.#session);
   }
 
   /**
@@ -82,28 +81,25 @@ export class CachedResponses {
     return "hit";
   }
 
-  /**
-   * Tries to serve an extended-protocol batch from the cache. A hit sets `end` to the end of the
-   * Sync.
-   */
-  batch(bytes: Uint8Array, at: number): Outcome {
+  /** Tries to serve the messages from a Parse or Bind up to Sync. Returns them on a hit. */
+  batch(bytes: Uint8Array, at: number): StatementRequest | "pass" | "wait" {
     const session = this.#session;
     const { cache, responses, router } = session;
-    if (cache === undefined || !responses.empty || session.segment.discarding) return "fallback";
+    if (cache === undefined || !responses.empty || session.segment.discarding) return "pass";
     const batch = statementRequestAt(bytes, at);
     const statement = batch?.isLimited === false ? this.#statementOf(batch, bytes) : undefined;
-    if (batch === undefined || statement === undefined) return "fallback";
+    if (batch === undefined || statement === undefined) return "pass";
     const { analysis, sql } = statement;
-    if (analysis.statement.kind !== "select" || !cache.isCurrent(statement)) return "fallback";
-    const isIdle = this.isIdleRead(analysis);
-    const route = isIdle
+    if (analysis.statement.kind !== "select" || !cache.isCurrent(statement)) return "pass";
+    const isIdleRead = this.isIdleRead(analysis);
+    const route = isIdleRead
       ? router.stateless.decide(analysis, sql, "extended")
       : router.decide(analysis, sql, "extended");
     const isBeforeFence = route.kind === "lookup";
-    const fenced = isBeforeFence && isIdle ? this.fencedLink(route) : undefined;
+    const fenced = isBeforeFence && isIdleRead ? this.fencedLink(route) : undefined;
     if (isBeforeFence && fenced === undefined) return this.#resolve(route, analysis);
     const link = route.kind === "nodes" ? session.nodes.linkTo(route.main) : fenced;
-    if (link === undefined) return "fallback";
+    if (link === undefined) return "pass";
     const values = latin1Text(bytes, batch.valuesAt, batch.bindEnd);
     const parts = `${batch.parse === undefined ? "" : "P"}${batch.describes ? "D" : ""}`;
     const key = `${sql}\0${parts}\0${statement.parameterTypes}\0${values}`;
@@ -116,23 +112,22 @@ export class CachedResponses {
       protocol: "extended",
       isBeforeFence,
     });
-    if (found === "stall") return "lookup";
+    if (found === "stall") return "wait";
     if (found === "pass") {
       if (isBeforeFence) return this.#resolve(route, analysis);
       cache.startRecording();
-      return "fallback";
+      return "pass";
     }
     session.ports.recorder.statement(sql);
     this.#updateNames(batch, statement);
 
-    this.end = batch.end;
     this.#respond(found.bytes);
-    return "sent";
+    return batch;
   }
 
-  #resolve(route: LookupRoute, analysis: StatementAnalysis): "lookup" {
+  #resolve(route: LookupRoute, analysis: StatementAnalysis): "wait" {
     this.#session.internalQueries.resolveRoute(route, "extended", takesSnapshot(analysis, "Parse"));
-    return "lookup";
+    return "wait";
   }
 
   /** The batch's statement, if the query cache may serve it now. */

@@ -27,7 +27,7 @@ import type { Rejections } from "../dispatch/rejections.ts";
 import type { Extended } from "../extended/extended.ts";
 import type { Segment } from "../extended/segment.ts";
 import type { ConnectionLosses } from "../failover/connection_losses.ts";
-import type { StatelessRequests } from "../fast_path/stateless_requests.ts";
+import type { RecentParses } from "../fast_path/recent_parses.ts";
 import type { InternalQueries } from "../internal_queries/internal_queries.ts";
 import type { SessionCore } from "../session_core.ts";
 import type { NodeSettings } from "../settings/node_settings.ts";
@@ -72,7 +72,7 @@ type ResponseEffectsContext = Pick<
     readonly block: TransactionBlock;
     readonly rejections: Rejections;
     readonly internalQueries: InternalQueries;
-    readonly stateless: StatelessRequests;
+    readonly recentParses: RecentParses;
     readonly extended: Extended;
     readonly settings: NodeSettings;
     readonly losses: ConnectionLosses;
@@ -147,7 +147,7 @@ export class ResponseEffects implements EffectEvents {
     this.#transactionEnded(pending.visibility === "all");
   }
 
-  /** Called when a stateless statement, sent as one request, has succeeded. */
+  /** A whole request has succeeded on the fast path, or without a server. */
   onStatelessSuccess(analysis: StatementAnalysis, link: NodeLink): void {
     const { block, router, primaryLink, settings, transaction } = this.#session;
     block.onReady(link);
@@ -301,7 +301,7 @@ export class ResponseEffects implements EffectEvents {
       link === session.primaryLink,
     );
     const name = isShown ? session.router.onParameterStatus(frame) : undefined;
-    if (name === "client_encoding") session.stateless.encodingChanged();
+    if (name === "client_encoding") session.recentParses.clear();
     const outcome = name === undefined ? "hidden" : handleParameterStatus(session, name, frame);
     session.ports.servers.parameterStatus(link, frame);
     session.cache?.parameterChanged(link, outcome === "hidden" ? undefined : name);

@@ -12,22 +12,21 @@ import { commandComplete } from "../../../../core/wire/backend.ts";
 import type { NodesRoute } from "../../../routing/routes.ts";
 import { countGarbage } from "../../../transport/garbage.ts";
 import { needsLookup } from "../../handler/internal_responses.ts";
-import {
-  beginsTransaction,
-  looksStateless,
-  mayUseNames,
-  takesSnapshot,
-} from "../../protocol/effects.ts";
-import { invalidString, LARGE_MESSAGE_SIZE, queryMessage } from "../../protocol/messages.ts";
+import { beginsTransaction, mayUseNames, takesSnapshot } from "../../protocol/effects.ts";
+import { LARGE_MESSAGE_SIZE, queryMessage } from "../../protocol/messages.ts";
 import { columnsChanged } from "../../statements/columns.ts";
+import type { StatementText } from "../../statements/peek_statement.ts";
 import type { Executions } from "../dispatch/executions.ts";
+import { isIdle } from "../dispatch/idle_session.ts";
 import type { SessionNodes } from "../dispatch/nodes.ts";
 import type { Placement, Routed } from "../dispatch/placement.ts";
 import type { Rejections } from "../dispatch/rejections.ts";
 import type { StreamedMessage } from "../dispatch/streamed_message.ts";
 import type { Extended } from "../extended/extended.ts";
 import type { Segment } from "../extended/segment.ts";
-import type { StatelessRequests } from "../fast_path/stateless_requests.ts";
+import type { RouteLearner } from "../fast_path/route_learner.ts";
+import type { StatelessContext, StatelessInput } from "../fast_path/stateless_request.ts";
+import { cachedRequestAt } from "../fast_path/stateless_request.ts";
 import type { InternalQueries } from "../internal_queries/internal_queries.ts";
 import type { CachedResponses } from "../responses/cached_responses.ts";
 import type { SessionCore } from "../session_core.ts";
@@ -58,7 +57,8 @@ type SimpleQueriesContext = Pick<
 > &
   ParameterRestoreContext &
   PooledSetsContext &
-  ResetCacheContext & {
+  ResetCacheContext &
+  StatelessContext & {
     readonly streaming: StreamedMessage;
     readonly nodes: SessionNodes;
     readonly block: TransactionBlock;
@@ -66,11 +66,18 @@ type SimpleQueriesContext = Pick<
     readonly executions: Executions;
     readonly rejections: Rejections;
     readonly internalQueries: InternalQueries;
-    readonly stateless: StatelessRequests;
+    readonly learner: RouteLearner;
     readonly extended: Extended;
     readonly segment: Segment;
     readonly copyIn: CopyIn;
   };
+
+/** A Query at [at, end) of the chunk `bytes`, which is undefined for a streamed one. */
+type Message<Bytes = Uint8Array> = {
+  readonly bytes: Bytes;
+  readonly at: number;
+  readonly end: number;
+};
 
 const deallocateComplete = commandComplete("DEALLOCATE");
 
@@ -87,35 +94,32 @@ export class SimpleQueries {
     this.#cached = cached;
   }
 
-  /** `originalSql` is set if pgpool rewrote the query. */
-  query(bytes: Uint8Array, at: number, end: number, originalSql?: string): boolean {
-    const session = this.#session;
-    const sql = session.router.decodeSql(bytes, at + 5, end - 1);
-    if (bytes[end - 1] !== 0) return session.protocolViolation(invalidString);
+  read(bytes: Uint8Array, at: number, end: number): StatementText {
+    const sql = this.#session.router.decodeSql(bytes, at + 5, end - 1);
     if (sql.length > LARGE_MESSAGE_SIZE) countGarbage(sql.length);
-    const analysis =
-      this.#session.stateless.cachedAt(bytes, at, end)?.analysis ?? this.#analyse(sql);
-    if (originalSql === undefined) {
-      if (analysis.isStateless || looksStateless(analysis)) {
-        const outcome = this.#session.stateless.query(sql, analysis, bytes, at, end);
-        if (outcome === "wait") return session.waitDrained();
-        if (outcome !== "fallback") return outcome === "sent";
-      }
-      if (session.nodes.isPooled && isReset(analysis, sql) && this.#maySkipServer())
-        return this.#reset(sql, analysis, bytes, at, end);
-      if (this.#tryDeallocateShared(sql, analysis) || this.#tryCachedSet(sql, analysis))
-        return true;
-      const isHandled = this.#trySignal(sql, analysis);
-      if (isHandled !== undefined) return isHandled;
-      const parts = mayContainAdmin(analysis)
-        ? this.#session.extended.internal.partsOf(sql, analysis)
-        : undefined;
-      if (parts !== undefined) {
-        if (!session.responses.empty) return session.waitDrained();
-        return this.#respondToParts(parts, sql, bytes);
-      }
-    }
-    return this.#run(sql, analysis, originalSql ?? sql, at, end, bytes);
+    const cached = cachedRequestAt(this.#session, bytes, at, end);
+    return { sql, analysis: cached?.analysis ?? this.#analyse(sql) };
+  }
+
+  query(
+    statement: StatementText,
+    message: Message,
+    stateless: StatelessInput | undefined,
+  ): boolean {
+    const session = this.#session;
+    const { sql, analysis } = statement;
+    if (stateless !== undefined) return this.#run(statement, message, { stateless });
+    if (session.nodes.isPooled && isReset(analysis, sql) && this.#maySkipServer())
+      return this.#reset(statement, message);
+    if (this.#tryDeallocateShared(sql, analysis) || this.#tryCachedSet(sql, analysis)) return true;
+    const isHandled = this.#trySignal(sql, analysis);
+    if (isHandled !== undefined) return isHandled;
+    const parts = mayContainAdmin(analysis)
+      ? session.extended.internal.partsOf(sql, analysis)
+      : undefined;
+    if (parts === undefined) return this.#run(statement, message);
+    if (!session.responses.empty) return session.waitDrained();
+    return this.#respondToParts(parts, sql, message.bytes);
   }
 
   /**
@@ -124,7 +128,7 @@ export class SimpleQueries {
   #maySkipServer(): boolean {
     const { cache, router } = this.#session;
     router.lookups.beforeDecision(); // the last statement's lookups count as open until this call
-    return cache === undefined && this.#session.stateless.isIdle;
+    return cache === undefined && isIdle(this.#session);
   }
 
   #hasNothingToReset({ statement }: StatementAnalysis): boolean {
@@ -135,19 +139,14 @@ export class SimpleQueries {
   }
 
   /** A server runs the first such reset, which may change the role of a user who has `ALTER ROLE … SET role`. */
-  #reset(
-    sql: string,
-    analysis: StatementAnalysis,
-    bytes: Uint8Array,
-    at: number,
-    end: number,
-  ): boolean {
+  #reset(statement: StatementText, message: Message): boolean {
+    const { sql, analysis } = statement;
     const { ports, responses, router } = this.#session;
     this.#resetCache ??= new ResetCache(this.#session);
     const response = this.#resetCache.responseTo(sql);
     // Backpressure works only on responses from a server.
     if (response === undefined || responses.clientFull || !this.#hasNothingToReset(analysis)) {
-      const isSent = this.#run(sql, analysis, sql, at, end, bytes);
+      const isSent = this.#run(statement, message);
       if (isSent && response === undefined && !responses.empty) this.#resetCache.capture(sql);
       return isSent;
     }
@@ -156,7 +155,7 @@ export class SimpleQueries {
     if (!analysis.multiStatement || /sequences/i.test(sql)) ports.leases?.discardSequenceValues?.();
     ports.recorder.statement(sql);
     responses.toClient(response);
-    if (end === bytes.length) this.#session.stateless.markSteady();
+    if (message.end === message.bytes.length) responses.tryEnterSteadyState();
     return true;
   }
 
@@ -215,23 +214,20 @@ export class SimpleQueries {
   streamedQuery(bytes: Uint8Array, at: number, end: number): boolean {
     const prefix = this.#session.router.decodePrefix(bytes, at + 5, end);
     const analysis = this.#session.streaming.analyse(prefix);
-    return this.#run(prefix, analysis, prefix, at, end, undefined);
+    return this.#run({ sql: prefix, analysis }, { bytes: undefined, at, end });
   }
 
-  /** `bytes` is the received chunk; undefined for a streamed query, which is not fully parsed. */
+  /** `originalSql` is the client's text, if pgpool has rewritten it. */
   #run(
-    sql: string,
-    analysis: StatementAnalysis,
-    originalSql: string,
-    at: number,
-    end: number,
-    bytes: Uint8Array | undefined,
+    statement: StatementText,
+    { bytes, at, end }: Message<Uint8Array | undefined>,
+    { stateless, originalSql }: { stateless?: StatelessInput; originalSql?: string } = {},
   ): boolean {
     const session = this.#session;
     const { block, cache, names, placement, ports, responses, router, segment, transaction } =
       session;
     const { locations } = session.extended;
-    const statement = { analysis, sql };
+    const { analysis, sql } = statement;
 
     // Choose the node.
     const isAlone = !transaction.isOpen && !segment.isOpen;
@@ -240,10 +236,14 @@ export class SimpleQueries {
     const inSegment = segment.beforeQuery(analysis);
     if (inSegment === "wait") return session.waitDrained();
     const isJoined = inSegment === "joined";
-    const isIdle = cache?.cachesResults === true && this.#cached?.isIdleRead(analysis) === true;
-    const route = (isIdle ? router.stateless : router).decide(analysis, sql, "simple");
+    const isIdleRead = cache?.cachesResults === true && this.#cached?.isIdleRead(analysis) === true;
+    const route = (isIdleRead || stateless ? router.stateless : router).decide(
+      analysis,
+      sql,
+      "simple",
+    );
     if (route.kind === "lookup") {
-      const fenced = isIdle && !isJoined ? this.#cached?.fencedLink(route) : undefined;
+      const fenced = isIdleRead && !isJoined ? this.#cached?.fencedLink(route) : undefined;
       const found = fenced && this.#cached?.query(statement, fenced, true);
       if (found === "hit" || found === "stall") return found === "hit";
       return session.internalQueries.resolveRoute(
@@ -285,11 +285,12 @@ export class SimpleQueries {
     locations.reserveInternalNames(analysis, link);
 
     // Send the query.
+    if (stateless !== undefined) session.learner.onSent(stateless, target);
     const isFollowed = bytes !== undefined && bytes.length > end;
     const joinsWork = isJoined && segment.staysOnPrimary && beginsTransaction(analysis);
     if (isJoined) segment.endedOn(link);
     session.extended.querySent(analysis);
-    ports.recorder.statement(originalSql);
+    ports.recorder.statement(originalSql ?? sql);
     if (bytes !== undefined && analysis.reason === "unparsable") ports.recorder.unparsable(sql);
     session.executions.onSent({ analysis, sql, link, reason, label: "", isFollowed });
     // Never retry on another server, where the PID is a different process.
@@ -384,8 +385,9 @@ export class SimpleQueries {
 
   /** Runs `message` in place of the client's query, received in `bytes`. */
   #runRewritten(message: Uint8Array, originalSql: string, bytes: Uint8Array): boolean {
+    const end = message.length;
     return this.#session.out.from(message, bytes, () =>
-      this.query(message, 0, message.length, originalSql),
+      this.#run(this.read(message, 0, end), { bytes: message, at: 0, end }, { originalSql }),
     );
   }
 }

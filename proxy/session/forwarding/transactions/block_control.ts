@@ -57,9 +57,7 @@ type BlockControlContext = Pick<
   readonly effects: { onStatelessSuccess(analysis: StatementAnalysis, link: NodeLink): void };
   readonly block: TransactionBlock;
   readonly rejections: { statement(message: Uint8Array, error: Uint8Array): boolean };
-  readonly stateless: {
-    beforeDeclare(begin: StatementText, bytes: Uint8Array): (() => void) | undefined;
-  };
+
   readonly segment: Segment;
 };
 
@@ -132,9 +130,10 @@ export class BlockControl {
 
   #begin(begin: StatementText, bytes: Uint8Array, at: number, end: number): boolean | undefined {
     const session = this.#session;
-    const { block, primaryLink, responses, router, segment, stateless, transaction } = session;
-    const reason = this.#rejection ? "other" : this.reasonToDeclare(begin.analysis);
-    if (reason === undefined || segment.hasExecuted || segment.hasPortals) return undefined;
+    const { block, primaryLink, responses, router, segment, transaction } = session;
+    const mayDeclare =
+      this.#rejection !== undefined || this.reasonToDeclare(begin.analysis) !== undefined;
+    if (!mayDeclare || segment.hasExecuted || segment.hasPortals) return undefined;
     const mayWait = primaryLink.lost || session.ports.leases?.needsFirstStatement?.(primaryLink);
     if (!this.#rejection && !mayWait && startsPrimaryPipeline(bytes, at, router)) return undefined;
     if (responses.empty && segment.isOpen) segment.close();
@@ -143,8 +142,7 @@ export class BlockControl {
 
     const defaults = this.#readCommittedDefaults(begin.analysis);
     if (defaults === "pending") return false;
-    const learn =
-      reason === "standby" && at === 0 ? stateless.beforeDeclare(begin, bytes) : undefined;
+
     return this.#respond(begin, bytes, at, end, () => {
       const isLazy = defaults !== undefined && session.ports.leases?.hasLazyTransactions === true;
       block.declare(begin, isLazy ? defaults : undefined, this.#rejection);
@@ -152,7 +150,7 @@ export class BlockControl {
       this.#recordSuccess(begin.analysis);
       if (!isLazy) this.startTimer();
       if (defaults !== undefined) transaction.setModes("read committed", undefined);
-      learn?.();
+
       return beginComplete(begin.analysis);
     });
   }
