@@ -157,7 +157,7 @@ export class Session implements HandledSession {
   fromClient(chunk: Uint8Array): void {
     try {
       this.requests.fromClient(chunk);
-      if (this.stream.hasUnhandled) this.idleTimers.onStalled();
+      if (this.stream.hasUnhandled) this.idleTimers.onWaiting();
     } catch (error) {
       this.fail(error);
     }
@@ -230,7 +230,7 @@ export class Session implements HandledSession {
   hasBlockedWaiting(): boolean {
     const { admission, stream } = this;
     // `run` returns a request that waits on the fast path to the stream.
-    return this.run(() => stream.stalled && admission.recheckMessage(stream.stalled)) !== undefined;
+    return this.run(() => stream.waiting && admission.recheckMessage(stream.waiting)) !== undefined;
   }
 
   get standardStrings(): boolean {

@@ -60,7 +60,7 @@ export function perform(text: string): string {
 }
 
 class ConversationRunner {
-  readonly #stage: Fixture;
+  readonly #fixture: Fixture;
   #record: string[] = [];
   readonly #decoders = new Map<string, FrameDecoder>();
   #dropped = 0;
@@ -70,7 +70,7 @@ class ConversationRunner {
     const [count, ...settings] = setup.split(",").map((part) => part.trim());
     const pairs = settings.map((setting) => setting.split("=").map((word) => word.trim()));
     const { mode, connections, ...others } = Object.fromEntries(pairs);
-    this.#stage = new Fixture({
+    this.#fixture = new Fixture({
       nodes: Number(count),
       mode,
       shares: connections === "shared",
@@ -92,13 +92,13 @@ class ConversationRunner {
         this.#node(rest);
         break;
       case "nodes":
-        this.#stage.settle();
+        this.#fixture.settle();
         break;
       case "failover":
-        this.#stage.failOver();
+        this.#fixture.failOver();
         break;
       case "primary":
-        this.#stage.promote(this.#nodeAt(rest));
+        this.#fixture.promote(this.#nodeAt(rest));
         break;
       default:
         throw new Error(`nobody is called ${actor}`);
@@ -107,8 +107,8 @@ class ConversationRunner {
 
   /** What has happened since, indented; what the session itself decided comes last. */
   takeRecord(): string[] {
-    this.#stage.runTasks();
-    const { dropped, ended, noted } = this.#stage;
+    this.#fixture.runTasks();
+    const { dropped, ended, noted } = this.#fixture;
     this.#record.push(...noted.splice(0));
     for (const line of dropped.slice(this.#dropped)) this.#record.push(`dropped ${line}`);
     this.#dropped = dropped.length;
@@ -120,7 +120,7 @@ class ConversationRunner {
   }
 
   #client(words: string, size: number | undefined): void {
-    const { client, session } = this.#stage;
+    const { client, session } = this.#fixture;
     if (words === "reads slowly") {
       client.full = true;
     } else if (words === "has read") {
@@ -134,7 +134,7 @@ class ConversationRunner {
       session.end({ kind: "broken", reason: "the client closed the connection" });
     } else {
       const bytes = concat(words.split(" | ").map(messageOf));
-      this.#stage.send(bytes, size);
+      this.#fixture.send(bytes, size);
       this.#pauses();
     }
   }
@@ -147,23 +147,23 @@ class ConversationRunner {
     const [verb = "", rest = ""] = split(what, " ");
     switch (verb) {
       case "":
-        this.#stage.receive(node, undefined, pieces);
+        this.#fixture.receive(node, undefined, pieces);
         break;
       case "one":
-        this.#stage.receive(node, 1, pieces);
+        this.#fixture.receive(node, 1, pieces);
         break;
       case "works":
         node.work();
         break;
       case "says":
         node.put(outputOf(rest));
-        this.#stage.receive(node, 0, pieces);
+        this.#fixture.receive(node, 0, pieces);
         break;
       case "adds":
         // Arrives together with what the node says next.
         node.work();
         node.put(outputOf(rest));
-        this.#stage.arrive(node);
+        this.#fixture.arrive(node);
         break;
       case "is":
         this.#isNow(node, rest);
@@ -179,7 +179,7 @@ class ConversationRunner {
         break;
       case "has":
         node.sink.full = false;
-        this.#stage.session.nodeDrained();
+        this.#fixture.session.nodeDrained();
         break;
       default:
         throw new Error(`no node can ${verb}`);
@@ -188,7 +188,7 @@ class ConversationRunner {
   }
 
   #isNow(node: FixtureNode, what: string): void {
-    const { session } = this.#stage;
+    const { session } = this.#fixture;
     if (what === "gone") {
       node.gone = true;
       session.nodeLost(node.link, "server closed the connection unexpectedly");
@@ -196,20 +196,20 @@ class ConversationRunner {
       session.released?.(node.link);
       node.server.sql.statements.clear();
     } else if (what === "detached") session.retire(node.link);
-    else if (what === "back") this.#stage.renew(node.id);
+    else if (what === "back") this.#fixture.renew(node.id);
     else session.onShutdownChecked(node.link, what === "alive");
   }
 
   /** Who is not read from at the moment. */
   #pauses(): void {
-    const { client, nodes } = this.#stage;
+    const { client, nodes } = this.#fixture;
     const paused = nodes.filter((node) => node.sink.paused).map((node) => `node ${node.id}`);
     if (client.paused) paused.unshift("client");
     if (paused.length > 0) this.#record.push(`paused ${paused.join(", ")}`);
   }
 
   #nodeAt(id: string): FixtureNode {
-    const node = this.#stage.nodes[Number(id)];
+    const node = this.#fixture.nodes[Number(id)];
     if (node === undefined) throw new Error(`there is no node ${id}`);
     return node;
   }

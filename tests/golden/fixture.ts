@@ -439,7 +439,7 @@ export class Fixture {
         this.judging.push(link);
         this.noted.push(`node ${link.id} is lost`);
       },
-      queryOnNewConnection: async () => new Error("the stage has no further connections"),
+      queryOnNewConnection: async () => new Error("the fixture has no further connections"),
       enter: (use) => gate.enter(use),
       leave: (turn) => gate.leave(turn),
       chunks: { value: 0 },

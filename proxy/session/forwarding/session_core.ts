@@ -40,10 +40,10 @@ export interface SessionCore {
 
   /** Stops reading until no responses are pending. Always returns false, for the handler to return. */
   waitDrained(): false;
-  /** Retries a stalled message that was waiting for something other than a node. */
+  /** Retries a waiting message that was waiting for something other than a node. */
   resume(): void;
-  /** Drops the stalled message, which already has a response. */
-  dropStalled(): void;
+  /** Drops the waiting message, which already has a response. */
+  dropWaiting(): void;
   /** The state of the cluster or of the session's connections has changed. */
   nodesChanged(): void;
   nodeLost(link: NodeLink, message: string): void;

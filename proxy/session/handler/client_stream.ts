@@ -86,7 +86,7 @@ type State =
   /** The session is reading the messages of a chunk. */
   | "reading"
   /** The first message of the backlog must wait. */
-  | "stalled"
+  | "waiting"
   /** The client has disconnected, and responses are still pending. */
   | "closing"
   | "ended";
@@ -95,7 +95,7 @@ export class ClientStream {
   readonly #session: SessionDeps;
   readonly #bufferedSizeMax: number;
   readonly #budget: MessageBudget | undefined;
-  /** For the large message that is incomplete or stalled. */
+  /** For the large message that is incomplete or waiting. */
   #reservation: Reservation | undefined;
   #state: State = "ready";
   /** Created lazily. */
@@ -133,7 +133,7 @@ export class ClientStream {
 
   /** Whether a message of the client is waiting, or a server has received only a part of one. */
   get isBusy(): boolean {
-    if (this.#state === "stalled" || this.#nodesFull) return true;
+    if (this.#state === "waiting" || this.#nodesFull) return true;
     return (this.#bodyLeft > 0 && this.#isForwarded) || this.isOverBudget;
   }
 
@@ -154,7 +154,7 @@ export class ClientStream {
 
   /** Whether a message, or its beginning, has arrived that the session has not handled. */
   get hasUnhandled(): boolean {
-    return this.#isStalled || this.hasPartialMessage;
+    return this.#isWaiting || this.hasPartialMessage;
   }
 
   /** Whether the next input may bypass this class. */
@@ -164,12 +164,12 @@ export class ClientStream {
 
   /** The type of the waiting message, if there is one. */
   get waitingType(): number | undefined {
-    return this.stalled?.[0];
+    return this.waiting?.[0];
   }
 
   /** The chunk that starts with the waiting message. */
-  get stalled(): Uint8Array | undefined {
-    return this.#isStalled ? this.#backlog?.[0] : undefined;
+  get waiting(): Uint8Array | undefined {
+    return this.#isWaiting ? this.#backlog?.[0] : undefined;
   }
 
   get isReading(): boolean {
@@ -261,7 +261,7 @@ export class ClientStream {
       if (this.#observer !== undefined) this.#observe(this.#observer, bytes, at, at + needed);
       if (!session.message(bytes[at] as number, bytes, at, at + needed, true)) {
         this.#markObserved();
-        this.#stall(bytes.subarray(at), isOwned);
+        this.#wait(bytes.subarray(at), isOwned);
         break;
       }
       if (this.#reservation !== undefined) this.#releaseReservation();
@@ -355,7 +355,7 @@ export class ClientStream {
     const hasSql = type === FRONTEND.Query || type === FRONTEND.Parse;
     if (canStream === true && hasSql && size <= this.#bufferedSizeMax) {
       if (messages.acquireConnection?.() !== false) return size;
-      this.#stall(bytes.subarray(at));
+      this.#wait(bytes.subarray(at));
       return 0;
     }
     if (canStream !== "wait" && this.#observer !== undefined)
@@ -367,7 +367,7 @@ export class ClientStream {
       this.#isForwarded = messages.beginStreaming(bytes, at);
     } else {
       if (canStream !== "wait") this.#markObserved();
-      this.#stall(bytes.subarray(at));
+      this.#wait(bytes.subarray(at));
     }
     return 0;
   }
@@ -392,9 +392,9 @@ export class ClientStream {
 
   // ---------------------------------------------------------------- waiting
 
-  #stall(rest: Uint8Array, isOwned = false): void {
+  #wait(rest: Uint8Array, isOwned = false): void {
     const { messages } = this.#session.requests;
-    this.#state = "stalled";
+    this.#state = "waiting";
     this.#backlog ??= [];
     if (messages.retainsMessages) {
       this.#backlog.unshift(rest);
@@ -411,7 +411,7 @@ export class ClientStream {
     const { ports } = this.#session;
     const hasSql = rest[0] === FRONTEND.Query || rest[0] === FRONTEND.Parse;
     if (!hasSql || ports.later === undefined) return false;
-    this.#stall(rest, isOwned);
+    this.#wait(rest, isOwned);
     ports.later(() => this.#session.run(() => this.resume()), 0);
     return true;
   }
@@ -429,7 +429,7 @@ export class ClientStream {
    */
   get #watchesForClose(): boolean {
     const { client, leases } = this.#session.ports;
-    if (client.reportsHangup === true || !this.#isStalled || leases?.isWaiting !== true)
+    if (client.reportsHangup === true || !this.#isWaiting || leases?.isWaiting !== true)
       return false;
     const backlog = this.#backlog ?? [];
     if (backlog.length > WATCHED_CHUNKS_MAX) return false;
@@ -438,28 +438,28 @@ export class ClientStream {
     return Math.max(readAhead, missingBytes(backlog[0])) < WATCHED_BYTES_MAX;
   }
 
-  /** Retries the stalled message, which may stall again. */
+  /** Retries the waiting message, which may have to wait again. */
   resume(): void {
-    if (this.#state !== "stalled") return;
+    if (this.#state !== "waiting") return;
     this.#state = "ready";
     while (this.#isReady) {
       const chunk = this.#backlog?.shift();
       if (chunk === undefined) break;
       if (!this.#tryFastPath(chunk)) this.#scan(chunk, true);
     }
-    if (!this.#isStalled && !this.#nodesFull) this.#session.ports.client.resume();
+    if (!this.#isWaiting && !this.#nodesFull) this.#session.ports.client.resume();
   }
 
   get #isReady(): boolean {
     return this.#state === "ready";
   }
 
-  get #isStalled(): boolean {
-    return this.#state === "stalled";
+  get #isWaiting(): boolean {
+    return this.#state === "waiting";
   }
 
-  /** Drops the stalled message, which already has a response. */
-  dropStalled(): void {
+  /** Drops the waiting message, which already has a response. */
+  dropWaiting(): void {
     if (this.#observed > 0) this.#observed--;
     const backlog = this.#backlog ?? [];
     const rest = backlog[0];
@@ -484,7 +484,7 @@ export class ClientStream {
   nodeDrained(): void {
     if (!this.#nodesFull) return;
     this.#nodesFull = false;
-    if (this.#state !== "stalled") this.#session.ports.client.resume();
+    if (this.#state !== "waiting") this.#session.ports.client.resume();
   }
 
   /** Pushes messages back to be read before all other input. */
@@ -494,7 +494,7 @@ export class ClientStream {
     if (this.#partial !== undefined) this.#backlog = withItem(this.#backlog, this.#partial.bytes);
     this.#partial = undefined;
     this.#releaseReservation();
-    this.#stall(bytes);
+    this.#wait(bytes);
   }
 }
 

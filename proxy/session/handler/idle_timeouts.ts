@@ -45,7 +45,7 @@ export class ServerIdleTimers {
   }
 
   /** A message cannot be sent yet. Outside a block, a Flush for each short wait is not worth its cost. */
-  onStalled(): void {
+  onWaiting(): void {
     if (this.#session.inTransaction && this.#isWaiting) this.#stop("all");
   }
 

@@ -148,7 +148,7 @@ export interface PooledConnections {
   isCompatible?(link: NodeLink): boolean;
   /** The error for the statement, if it would see another client's state on the acquired connection. */
   conflictOn?(link: NodeLink): PgpoolError | undefined;
-  /** Whether a block may start on an unsuitable connection, so that it must stay replayable while it reads. */
+  /** Whether a block may start on an incompatible connection, so that it must stay replayable while it reads. */
   defersChoice?(link: NodeLink): boolean;
   /** Discards the client's currval() and lastval() state. */
   discardSequenceValues?(): void;

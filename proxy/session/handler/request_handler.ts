@@ -86,7 +86,7 @@ interface HandlerState extends TimedNodes {
   /** Whether a transaction block is open that no server has. */
   readonly hasOfflineBlock?: boolean;
 
-  /** Whether a request is pending, stalled or partly sent. */
+  /** Whether a request is pending, waiting or partly sent. */
   readonly isClientWaiting: boolean;
   /** The client's segment as the servers see it. */
   readonly segmentState: SegmentState;

@@ -98,7 +98,7 @@ export class CopyToAll {
     for (const { exchange } of this.#copying) {
       exchange.mapError = (error) => {
         if (!(fieldOf(error, "M") ?? "").includes(MISPLACED)) return undefined;
-        if (!isRead) this.#host.client.stream.dropStalled();
+        if (!isRead) this.#host.client.stream.dropWaiting();
         isRead = true;
         const code = type.toString(16).toUpperCase();
         const message = `unexpected message type 0x${code} during COPY from stdin`;

@@ -12,7 +12,13 @@ import { haveDivergentSavepoints } from "./interrupted_queries.ts";
 import { isAborted } from "./node_requests.ts";
 import type { Replica } from "./replica.ts";
 import type { ReplicaGroup } from "./replica_group.ts";
-import type { NodeExchange, NodeRequest, Opening, ReplicaGroupHost, Script } from "./scripts.ts";
+import type {
+  LeadingBegin,
+  NodeExchange,
+  NodeRequest,
+  ReplicaGroupHost,
+  Script,
+} from "./scripts.ts";
 
 export type BeginResult =
   /** No node is in a transaction, or it has failed on all. The client has the error. */
@@ -26,7 +32,7 @@ export type BeginResult =
 export type OpeningOptions = {
   readonly host: ReplicaGroupHost;
   readonly group: ReplicaGroup;
-  readonly opening: Opening;
+  readonly leadingBegin: LeadingBegin;
   /** The node that gets all messages, and how its response is forwarded. */
   readonly replica: Replica;
   readonly forwardMode: ForwardMode;
@@ -42,7 +48,7 @@ export type OpeningOptions = {
  * Acquires the turn if snapshots are needed. Returns false if the wait was cancelled inside an open
  * block.
  */
-export function* takeTurn(group: ReplicaGroup, { snapshotAfter }: Opening): Script<boolean> {
+export function* takeTurn(group: ReplicaGroup, { snapshotAfter }: LeadingBegin): Script<boolean> {
   if (snapshotAfter === 0) return true;
   if (group.inTransaction) return yield* group.turn.acquireForSnapshot();
   yield* group.turn.acquire("snapshot");
@@ -55,7 +61,7 @@ export function* takeTurn(group: ReplicaGroup, { snapshotAfter }: Opening): Scri
  */
 export function* beginWith(options: OpeningOptions): Script<BeginResult> {
   const { host, group, replica, forwardMode, sharesSnapshot, send } = options;
-  const { begin, count, whole, snapshotAfter } = options.opening;
+  const { begin, count, whole, snapshotAfter } = options.leadingBegin;
   const exchange = send(whole, replica, forwardMode);
   const rest = group.members.filter((each) => each !== replica);
   const exchanges = rest.map((each) => ({

@@ -189,7 +189,7 @@ export class ReplicaGroup {
    */
   open(replica: Replica, readProtocol?: Protocol): void {
     if (!this.internal && this.#early.length === 0) return;
-    if (replica.status !== IDLE || this.#isOpening(replica)) return;
+    if (replica.status !== IDLE || this.#hasPendingBegin(replica)) return;
     const exchange = new Exchange("nothing");
     replica.send(exchange, readProtocol ? internalMessages[readProtocol].begin : beginMessages);
     this.#begins.set(replica, exchange);
@@ -223,7 +223,7 @@ export class ReplicaGroup {
     }
   }
 
-  #isOpening(replica: Replica): boolean {
+  #hasPendingBegin(replica: Replica): boolean {
     return this.#begins.get(replica)?.isComplete === false;
   }
 
@@ -335,7 +335,7 @@ export class ReplicaGroup {
 
   /** The nodes on which the transaction has begun, or will begin with what was sent. */
   get opened(): readonly Replica[] {
-    return this.members.filter((each) => each.status !== IDLE || this.#isOpening(each));
+    return this.members.filter((each) => each.status !== IDLE || this.#hasPendingBegin(each));
   }
 
   /**

@@ -38,9 +38,9 @@ import {
   sendInternal,
 } from "./replica_group.ts";
 import {
+  type LeadingBegin,
   type NodeExchange,
   type NodeRequest,
-  type Opening,
   type Outcome,
   type PreludeSteps,
   type ReplicaGroupHost,
@@ -91,9 +91,9 @@ export class RequestExecutor {
   }
 
   *run(request: NodeRequest, targets: readonly Replica[]): Script<Outcome> {
-    const { opening } = request;
-    const outcome = yield* opening
-      ? this.#runWithBegin(request, opening, targets)
+    const { leadingBegin } = request;
+    const outcome = yield* leadingBegin
+      ? this.#runWithBegin(request, leadingBegin, targets)
       : this.#run(request, targets);
     this.#sent = undefined;
     if (this.#preparations.length > 0) {
@@ -117,7 +117,7 @@ export class RequestExecutor {
     this.#sequences.savepoints.record(analysis, sql, this.#group.main?.status ?? IDLE, failed);
   }
 
-  #recordLeading({ begin }: Opening, completed: number): void {
+  #recordLeading({ begin }: LeadingBegin, completed: number): void {
     for (const each of begin.statements ?? none)
       if (each.at < completed) this.recordExecuted(each, false);
   }
@@ -173,19 +173,19 @@ export class RequestExecutor {
   /** Runs the request pipelined after the client's BEGIN. */
   *#runWithBegin(
     request: NodeRequest,
-    opening: Opening,
+    leadingBegin: LeadingBegin,
     targets: readonly Replica[],
   ): Script<Outcome> {
     const group = this.#group;
     const [replica] = targets;
     if (replica === undefined) return yield* group.terminateNoNodes();
-    if (!(yield* takeTurn(group, opening))) return yield* this.#fail(cancelled);
+    if (!(yield* takeTurn(group, leadingBegin))) return yield* this.#fail(cancelled);
     const isSingle = targets.length === 1;
     if (!isSingle && request.executes) group.progress = "bound";
     let outcome: Outcome;
-    if (!isSingle && mayRunInParallel(request) && opening.snapshotAfter === 0) {
-      outcome = yield* this.#runOnAll(opening.whole, targets, false);
-      this.#recordLeading(opening, outcome.completed);
+    if (!isSingle && mayRunInParallel(request) && leadingBegin.snapshotAfter === 0) {
+      outcome = yield* this.#runOnAll(leadingBegin.whole, targets, false);
+      this.#recordLeading(leadingBegin, outcome.completed);
     } else {
       this.abandoned.onMainStart();
       const sharesSnapshot = isSingle && request.requiresSnapshot && group.lacksSnapshots;
@@ -194,14 +194,17 @@ export class RequestExecutor {
       const options = {
         host: this.#host,
         group,
-        opening,
+        leadingBegin,
         replica,
         forwardMode,
         sharesSnapshot,
         send,
       };
       const begun = yield* beginWith(options);
-      this.#recordLeading(opening, begun.kind === "begun" ? opening.count : begun.completed);
+      this.#recordLeading(
+        leadingBegin,
+        begun.kind === "begun" ? leadingBegin.count : begun.completed,
+      );
       if (begun.kind === "failed") outcome = failure(begun);
       else if (begun.first === undefined) outcome = yield* this.#run(request, targets);
       else if (isSingle) outcome = yield* this.#runOnOne(request, replica, begun.first.exchange);

@@ -62,13 +62,13 @@ export type NodeRequest = {
   /** The statements that the messages of a batch execute. */
   readonly statements?: readonly Executed[];
   /** The client's leading BEGIN, savepoints and SETs, not yet sent to any node. */
-  readonly opening?: Opening;
+  readonly leadingBegin?: LeadingBegin;
 };
 
 /** `at` is the index of the Execute message in its batch. */
 type Executed = Pick<NodeRequest, "analysis" | "sql"> & { readonly at: number };
 
-export type Opening = {
+export type LeadingBegin = {
   readonly begin: NodeRequest;
   /** The number of its messages. */
   readonly count: number;

@@ -102,7 +102,7 @@ export class CacheMetadata {
    * Whether a temporary table of the session may hide the table that other sessions see under the same
    * name.
    */
-  isShadowed(analysis: StatementAnalysis, protocol: Protocol): false | "pass" | "stall" {
+  isShadowed(analysis: StatementAnalysis, protocol: Protocol): false | "pass" | "wait" {
     const { catalog } = this.#session.router;
     if (!catalog.temporariesPossible) return false;
     let unknown: CatalogLookup[] | undefined;
@@ -114,25 +114,25 @@ export class CacheMetadata {
         unknown.push({ kind: "temporary", name });
       }
     }
-    return unknown === undefined ? false : this.#runner.catalog(unknown, protocol) || "stall";
+    return unknown === undefined ? false : this.#runner.catalog(unknown, protocol) || "wait";
   }
 
   /**
-   * Returns the tables that the result depends on, "never" if it is uncacheable, or "stall" if a
+   * Returns the tables that the result depends on, "never" if it is uncacheable, or "wait" if a
    * lookup was sent.
    */
   cacheability(
     analysis: StatementAnalysis,
     hint: CacheHint,
     protocol: Protocol,
-  ): Cacheability | "stall" {
+  ): Cacheability | "wait" {
     const pids = this.#cache.orphans();
     if (pids !== undefined) return this.runLookups([{ kind: "processes", pids }], protocol);
     const cached = this.#cache.currentCatalog(this.#database)?.cacheability[hint].get(analysis);
     if (cached !== undefined) return cached;
     const catalog = this.catalogFor(analysis);
     if (catalog === undefined) return "never";
-    if (!("facts" in catalog)) return this.#runner.catalog(catalog, protocol) || "stall";
+    if (!("facts" in catalog)) return this.#runner.catalog(catalog, protocol) || "wait";
     const cacheability = this.#checkCacheability(analysis, hint, catalog);
     catalog.cacheability[hint].set(analysis, cacheability);
     return cacheability;
@@ -168,7 +168,7 @@ export class CacheMetadata {
     lookups: readonly CacheLookup[],
     protocol: Protocol,
     link = this.#session.primaryLink,
-  ): "stall" {
+  ): "wait" {
     const version = this.#cache.versions.now;
     const sql = cacheSql(lookups);
     const onResult = (values: readonly (string | null)[] | undefined) => {
@@ -178,7 +178,7 @@ export class CacheMetadata {
       }
     };
     this.#runner.row(link, sql, protocol, onResult, () => this.#onFailed(lookups, link));
-    return "stall";
+    return "wait";
   }
 
   #onFailed([first]: readonly CacheLookup[], link: NodeLink): void {

@@ -135,10 +135,10 @@ export class SessionCache {
   // ---------------------------------------------------------------- lookup
 
   /**
-   * Returns the cached response, "pass" to forward the message, or "stall" to retry it after an
+   * Returns the cached response, "pass" to forward the message, or "wait" to retry it after an
    * internal query. Call only for a single-node message with no responses pending.
    */
-  lookUp(lookup: Lookup): CacheHit | "pass" | "stall" {
+  lookUp(lookup: Lookup): CacheHit | "pass" | "wait" {
     if (!this.cachesResults) return "pass";
     this.#stopRecording();
     const { analysis, protocol } = lookup;
@@ -150,7 +150,7 @@ export class SessionCache {
     const state = this.#checkUsable(lookup.link, protocol);
     if (state !== "open") return state;
     if (!wanted)
-      return this.#metadata.cacheability(analysis, hint, protocol) === "stall" ? "stall" : "pass";
+      return this.#metadata.cacheability(analysis, hint, protocol) === "wait" ? "wait" : "pass";
     const space = this.#metadata.spaceOf(lookup.link);
     if (space === "unknown")
       return this.#metadata.runLookups([{ kind: "settings" }], protocol, lookup.link);
@@ -160,18 +160,18 @@ export class SessionCache {
     if (this.#cache.currentCatalog(this.#database) === undefined) {
       const catalog = this.#metadata.catalogFor(analysis);
       if (catalog === undefined) return "pass";
-      if (!("facts" in catalog)) return this.#runner.catalog(catalog, protocol) || "stall";
+      if (!("facts" in catalog)) return this.#runner.catalog(catalog, protocol) || "wait";
     }
     const result = this.#cache.find(space, lookup.key);
     if (result !== undefined) return this.#hit(result, lookup.sql);
     if (lookup.isBeforeFence) return "pass";
     const verdict = this.#metadata.cacheability(analysis, hint, protocol);
-    if (verdict === "stall") return "stall";
+    if (verdict === "wait") return "wait";
     return verdict === "never" ? "pass" : this.#onMiss(lookup, hint, space, verdict);
   }
 
   /** Whether the session may currently read from and write to the cache. */
-  #checkUsable(link: NodeLink, protocol: Protocol): "open" | "pass" | "stall" {
+  #checkUsable(link: NodeLink, protocol: Protocol): "open" | "pass" | "wait" {
     const { responses, router, transaction, primaryLink } = this.#session;
     if (responses.clientFull || primaryLink.lost || primaryLink.inSegment) return "pass";
     // The session may still be on a former primary, which lacks some writes.
@@ -183,7 +183,7 @@ export class SessionCache {
     // Only the block's own server can report the settings that are part of the key.
     if (transaction.hasLocalSettings && transaction.block.node !== link.id) return "pass";
     if (isolation === "unknown")
-      return this.#runner.catalog([{ kind: "isolation" }], protocol) || "stall";
+      return this.#runner.catalog([{ kind: "isolation" }], protocol) || "wait";
     return isolation === "read_committed" ? "open" : "pass";
   }
 
@@ -203,7 +203,7 @@ export class SessionCache {
     hint: CacheHint,
     space: ResultSpace,
     reads: ReadSet,
-  ): CacheHit | "pass" | "stall" {
+  ): CacheHit | "pass" | "wait" {
     // memcached keys cannot distinguish queries that differ only in bytes of another encoding.
     if (!isComparableName(key)) return "pass";
     if (hint !== "force" && (hasRelativeTime(sql) || isRelativeTime(values))) return "pass";
@@ -216,7 +216,7 @@ export class SessionCache {
         this.#cache.sharedKey(space, key),
         mark,
       );
-      if (fetched === "stall") return "stall";
+      if (fetched === "wait") return "wait";
       if (fetched.kind === "none") return "pass";
       if (fetched.kind === "hit") return this.#hit(fetched, sql);
       ({ stamps } = fetched);
@@ -229,11 +229,11 @@ export class SessionCache {
     return "pass";
   }
 
-  /** Returns "stall" until the shared cache responds. */
-  #fetchShared(shared: SharedResults, key: string, mark: ReadMark): Fetched | "stall" {
+  /** Returns "wait" until the shared cache responds. */
+  #fetchShared(shared: SharedResults, key: string, mark: ReadMark): Fetched | "wait" {
     const request = this.#fetch;
     if (request?.key === key) {
-      if (request.result === undefined) return "stall";
+      if (request.result === undefined) return "wait";
       this.#fetch = undefined;
       return request.result;
     }
@@ -247,7 +247,7 @@ export class SessionCache {
       if (!this.#isClosed) this.#session.resume();
       this.#discardFetch(fetch);
     });
-    return "stall";
+    return "wait";
   }
 
   /** A result that its own message did not use would be stale for the next one. */
@@ -260,7 +260,7 @@ export class SessionCache {
     link: NodeLink,
     { changedAt }: ReadMark,
     protocol: Protocol,
-  ): "yes" | "pass" | "stall" {
+  ): "yes" | "pass" | "wait" {
     const { standbys } = this.#cache;
     if (standbys.hasReplayed(this.#serverOf(link), changedAt, this.#openSince(link))) {
       return "yes";

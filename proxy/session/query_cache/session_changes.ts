@@ -38,7 +38,7 @@ export interface CachedSession {
   };
   readonly primaryLink: NodeLink;
   readonly transaction: ClientTransaction;
-  /** Retries a stalled message that was waiting for something other than a node. */
+  /** Retries a waiting message that was waiting for something other than a node. */
   resume(): void;
 }
 

@@ -7,13 +7,13 @@ import type { FunctionName, StatementAnalysis } from "../../../core/sql/analysis
 import { showsPrepared } from "../../../core/sql/analysis/session_objects.ts";
 import type { SessionCatalog } from "../../catalog/lookups/session_catalog.ts";
 import { primaryOf } from "../../routing/balance.ts";
+import { type BlockKey, isolationIn } from "../../routing/block_key.ts";
 import type { FunctionInfo } from "../../routing/catalog_lookups.ts";
 import type { SessionFence, Visibility } from "../../routing/freshness.ts";
 import type { Protocol } from "../../routing/route.ts";
 import type { NodesRoute, Route } from "../../routing/routes.ts";
 import type { RoutingRules } from "../../routing/rules.ts";
 import type { RoutingSession } from "../../routing/session_routing.ts";
-import { isolationIn, type Stage } from "../../routing/stage.ts";
 import { takesDefaultIsolation } from "../protocol/effects.ts";
 import type { CatalogQueries } from "./catalog_queries.ts";
 import { PerReadNode } from "./per_read_node.ts";
@@ -171,12 +171,12 @@ export class StatelessRoutes {
   }
 
   /**
-   * Whether this BEGIN would again give the isolation level of stage `next`. The cached default
+   * Whether this BEGIN would again give the isolation level of block key `next`. The cached default
    * must outlive the dependencies, since the fast path does not check its age.
    */
   mayReuseBegin(
     analysis: StatementAnalysis,
-    next: Stage,
+    next: BlockKey,
     dependencies: RouteDependencies,
   ): boolean {
     if (!takesDefaultIsolation(analysis)) return true;

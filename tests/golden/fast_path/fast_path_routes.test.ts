@@ -1,7 +1,7 @@
 /** Routes are cached per client, while requests are cached across clients. */
 import { expect, test } from "bun:test";
 import { encodeBackend } from "../../../core/wire/backend.ts";
-import { NO_TRANSACTION } from "../../../proxy/routing/stage.ts";
+import { NO_TRANSACTION } from "../../../proxy/routing/block_key.ts";
 import { SharedFastPathCache } from "../../../proxy/session/forwarding/fast_path/fast_path_cache.ts";
 import { concat, Fixture } from "../fixture.ts";
 import { bind, closeOf, describeOf, execute, parse, query, sync } from "../model/model_scripts.ts";

@@ -27,7 +27,7 @@ type RejectionsContext = Pick<
   | "primaryLink"
   | "waitDrained"
   | "resume"
-  | "dropStalled"
+  | "dropWaiting"
   | "ended"
 > & {
   readonly block: TransactionBlock;
@@ -88,11 +88,11 @@ export class Rejections {
    */
   waiting(type: number, error: Uint8Array): boolean {
     const session = this.#session;
-    const { stalled } = session.stream;
+    const { waiting } = session.stream;
     if (type === FRONTEND.Sync) return false;
-    if (stalled !== undefined && session.control.tryDeferRejection(stalled, error)) return true;
+    if (waiting !== undefined && session.control.tryDeferRejection(waiting, error)) return true;
     this.onWaitingFailed();
-    session.dropStalled();
+    session.dropWaiting();
     if (isSimple(type)) this.query(error);
     else session.segment.reject(error);
     return true;
@@ -118,10 +118,10 @@ export class Rejections {
    */
   onWaitingFailed(): void {
     const { block, router, stream, transaction } = this.#session;
-    const { stalled } = stream;
-    if (stalled === undefined || transaction.isOpen || transaction.hasBegun) return;
-    this.#isSkipping = !isSimple(stalled[0]);
-    if (boundaryIn(stalled, router) === "begin") block.declareFailed();
+    const { waiting } = stream;
+    if (waiting === undefined || transaction.isOpen || transaction.hasBegun) return;
+    this.#isSkipping = !isSimple(waiting[0]);
+    if (boundaryIn(waiting, router) === "begin") block.declareFailed();
   }
 
   /** Returns whether the message belongs to such a request. One that also ends its block leaves none open. */

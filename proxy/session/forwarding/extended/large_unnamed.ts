@@ -80,7 +80,7 @@ export class LargeUnnamed implements RetainedStatement {
   tryDiscard(isExpired: boolean): boolean {
     const session = this.#session;
     const { stream } = session;
-    const isReplaced = replacesUnnamed(stream.stalled);
+    const isReplaced = replacesUnnamed(stream.waiting);
     if (stream.isReading || !(isReplaced || (isExpired && !stream.hasUnhandled))) return false;
     runIsolated(session.ports, () => session.catchUp());
     const size = this.#size;

@@ -67,7 +67,7 @@ export interface FastPathHost {
   /** The last request waits for a connection or a response. */
   onPending(analysis: FastPathRequest["analysis"]): void;
   /** Requeues a request that is waiting for a connection. */
-  stall(request: Uint8Array): void;
+  requeue(request: Uint8Array): void;
   /** Queues the pending response for the route's last request. */
   expect(route: FastPathRoute): void;
   /** Like `expect`, for a request pipelined after the BEGIN of `begin`. */

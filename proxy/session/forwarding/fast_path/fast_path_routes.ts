@@ -5,9 +5,9 @@
 
 import type { NodeId } from "../../../../core/base/state.ts";
 import { FRONTEND } from "../../../../core/wire/codes.ts";
+import type { BlockServer } from "../../../routing/block_key.ts";
+import { type BlockKey, NO_TRANSACTION, serverIn } from "../../../routing/block_key.ts";
 import type { RouteReason } from "../../../routing/routes.ts";
-import type { Place } from "../../../routing/stage.ts";
-import { NO_TRANSACTION, placeIn, type Stage } from "../../../routing/stage.ts";
 import type { StatementCounter } from "../../handler/ports.ts";
 import { takesDefaultIsolation } from "../../protocol/effects.ts";
 import { type ByteSink, type NodeLink, nullSink } from "../../protocol/pending_response.ts";
@@ -17,7 +17,7 @@ import { FastPathCache, type FastPathRequest } from "./fast_path_cache.ts";
 import type { PipelinedBegin } from "./pipelined_begin.ts";
 import { LastRequest } from "./request_pattern.ts";
 
-/** Maximum routed requests per stage. */
+/** Maximum routed requests per block key. */
 const COUNT_MAX = 512;
 /**
  * Size limit of the Bind cache, in bytes. Entries retain their statements even after the client
@@ -44,12 +44,12 @@ export class CounterPair implements StatementCounter {
   }
 }
 
-/** A routing decision, and the stages before and after the statement succeeds. */
+/** A routing decision, and the block keys before and after the statement succeeds. */
 export type Decision = {
   readonly link: NodeLink;
   readonly reason: RouteReason;
-  readonly stage: Stage;
-  readonly next: Stage;
+  readonly blockKey: BlockKey;
+  readonly next: BlockKey;
   readonly dependencies: RouteDependencies;
 };
 
@@ -61,22 +61,23 @@ export type DeliveryMode =
   | "after_begin";
 
 /** Undefined if the request cannot use the fast path, as when it moves its block or runs outside it. */
-function modeOf({ stage, next }: Decision, isOnPrimary: boolean): DeliveryMode | undefined {
-  const after = next === NO_TRANSACTION ? undefined : placeIn(next);
-  if (stage === NO_TRANSACTION) return after === "nowhere" ? "deferred" : "alone";
-  const before = placeIn(stage);
-  const isHere = (place: Place) => place !== "nowhere" && (place === "primary") === isOnPrimary;
-  if (before === "nowhere") return after !== undefined && isHere(after) ? "after_begin" : undefined;
+function modeOf({ blockKey, next }: Decision, isOnPrimary: boolean): DeliveryMode | undefined {
+  const after = next === NO_TRANSACTION ? undefined : serverIn(next);
+  if (blockKey === NO_TRANSACTION) return after === "none" ? "deferred" : "alone";
+  const before = serverIn(blockKey);
+  const isHere = (server: BlockServer) =>
+    server !== "none" && (server === "primary") === isOnPrimary;
+  if (before === "none") return after !== undefined && isHere(after) ? "after_begin" : undefined;
   return isHere(before) && isHere(after ?? before) ? "alone" : undefined;
 }
 
 /** The routes for one read node. All have the same cache dependencies. */
 type RouteTable = {
   readonly routes: FastPathRoute[];
-  readonly byStage: (Map<FastPathRequest, FastPathRoute> | undefined)[];
+  readonly byBlockKey: (Map<FastPathRequest, FastPathRoute> | undefined)[];
 };
 
-const newTable = (): RouteTable => ({ routes: [], byStage: [] });
+const newTable = (): RouteTable => ({ routes: [], byBlockKey: [] });
 
 /** Groups requests with the same routing decision and bookkeeping. Stores the last one. */
 export class FastPathRoute extends LastRequest implements Decision {
@@ -85,8 +86,8 @@ export class FastPathRoute extends LastRequest implements Decision {
   readonly link: NodeLink;
   readonly isOnPrimary: boolean;
   readonly reason: RouteReason;
-  readonly stage: Stage;
-  readonly next: Stage;
+  readonly blockKey: BlockKey;
+  readonly next: BlockKey;
   readonly dependencies: RouteDependencies;
   readonly table: RouteTable;
   /** The request for which the route was made. */
@@ -106,13 +107,13 @@ export class FastPathRoute extends LastRequest implements Decision {
     table: RouteTable,
   ) {
     super();
-    const { link, reason, stage, next, dependencies } = decision;
+    const { link, reason, blockKey, next, dependencies } = decision;
     this.cached = cached;
     this.mode = mode;
     this.link = link;
     this.isOnPrimary = isOnPrimary;
     this.reason = reason;
-    this.stage = stage;
+    this.blockKey = blockKey;
     this.next = next;
     this.dependencies = dependencies;
     this.table = table;
@@ -130,8 +131,8 @@ export class FastPathRoute extends LastRequest implements Decision {
     this.#successor = route;
   }
 
-  isFor(cached: FastPathRequest, { link, reason, stage, next }: Decision): boolean {
-    if (stage !== this.stage || next !== this.next || reason !== this.reason) return false;
+  isFor(cached: FastPathRequest, { link, reason, blockKey, next }: Decision): boolean {
+    if (blockKey !== this.blockKey || next !== this.next || reason !== this.reason) return false;
     return link === this.link && areEquivalent(cached, this.#first);
   }
 }
@@ -200,24 +201,24 @@ export class FastPathRoutes {
     const kept = [pipelined, ...others.slice(0, PIPELINED_BEGINS_MAX - 1)];
     for (const each of this.#pipelinedBegins)
       if (!kept.includes(each))
-        for (const { byStage } of this.#tables) byStage[NO_TRANSACTION]?.delete(each.cached);
+        for (const { byBlockKey } of this.#tables) byBlockKey[NO_TRANSACTION]?.delete(each.cached);
     this.#pipelinedBegins = kept;
   }
 
   #clearBindRoutes(): void {
-    for (const stageRoutes of this.#tables.flatMap(({ byStage }) => byStage)) {
-      for (const cached of stageRoutes?.keys() ?? []) if (cached.named) stageRoutes?.delete(cached);
+    for (const keyRoutes of this.#tables.flatMap(({ byBlockKey }) => byBlockKey)) {
+      for (const cached of keyRoutes?.keys() ?? []) if (cached.named) keyRoutes?.delete(cached);
     }
   }
 
-  of(cached: FastPathRequest, stage: Stage): FastPathRoute | undefined {
-    return this.#table.byStage[stage]?.get(cached.routeKey);
+  of(cached: FastPathRequest, blockKey: BlockKey): FastPathRoute | undefined {
+    return this.#table.byBlockKey[blockKey]?.get(cached.routeKey);
   }
 
   /** Whether a request with a route begins a transaction. */
   get hasBegin(): boolean {
     return this.#table.routes.some(
-      ({ stage, next }) => stage === NO_TRANSACTION && next !== NO_TRANSACTION,
+      ({ blockKey, next }) => blockKey === NO_TRANSACTION && next !== NO_TRANSACTION,
     );
   }
 
@@ -229,11 +230,11 @@ export class FastPathRoutes {
     // Another route may match the same bytes, since the client can reuse a statement name.
     for (const { routes } of this.#tables) for (const route of routes) route.successor = undefined;
     if (this.#table.routes[0]?.dependencies !== decision.dependencies) this.#table = newTable();
-    const { byStage } = this.#table;
-    const stageRoutes = byStage[decision.stage] ?? new Map<FastPathRequest, FastPathRoute>();
-    if (stageRoutes.size >= COUNT_MAX) return undefined;
+    const { byBlockKey } = this.#table;
+    const keyRoutes = byBlockKey[decision.blockKey] ?? new Map<FastPathRequest, FastPathRoute>();
+    if (keyRoutes.size >= COUNT_MAX) return undefined;
     const route = this.routeFor(cached, decision);
-    if (route !== undefined) byStage[decision.stage] = stageRoutes.set(cached.routeKey, route);
+    if (route !== undefined) byBlockKey[decision.blockKey] = keyRoutes.set(cached.routeKey, route);
     return route;
   }
 

@@ -1,4 +1,4 @@
-import { NO_TRANSACTION } from "../../../routing/stage.ts";
+import { NO_TRANSACTION } from "../../../routing/block_key.ts";
 import type { CachedBegin } from "./cached_begin.ts";
 import type { FastPathRequest } from "./fast_path_cache.ts";
 import type { FastPathRoute } from "./fast_path_routes.ts";
@@ -18,7 +18,7 @@ export class FastPathTransaction {
   /** The last request of this route has begun, continued or ended the transaction. */
   succeeded(route: FastPathRoute): void {
     const { cached } = route;
-    if (route.stage === NO_TRANSACTION) this.#count = 0;
+    if (route.blockKey === NO_TRANSACTION) this.#count = 0;
     let at = 0;
     while (at < this.#count && this.#requests[at] !== cached) at++;
     if (at === this.#count) this.#count++;

@@ -75,8 +75,8 @@ export class InternalQueries {
   }
 
   /**
-   * Runs catalog lookups on the session's connection, which sees uncommitted objects. Always stalls
-   * the statement, which is retried after the response.
+   * Runs catalog lookups on the session's connection, which sees uncommitted objects. The statement
+   * always waits, and is retried after the response.
    */
   catalog(lookups: readonly CatalogLookup[], protocol: Protocol, mayTakeSnapshot: boolean): false {
     const { primaryLink, router } = this.#session;

@@ -231,7 +231,7 @@ export class StatementLocations {
     | undefined;
 
   /**
-   * Call only once the message can no longer stall, since a retry would reserve the names again.
+   * Call only once the message cannot have to wait any more, since a retry would reserve the names again.
    */
   reserveNames(): void {
     if (this.#toReserve === undefined) return;

@@ -62,7 +62,7 @@ export class CachedResponses {
     { analysis, sql }: StatementText,
     link: NodeLink,
     isBeforeFence = false,
-  ): "hit" | "pass" | "stall" {
+  ): "hit" | "pass" | "wait" {
     const { cache, responses } = this.#session;
     if (cache === undefined || !responses.empty) return "pass";
     const found = cache.lookUp({
@@ -74,7 +74,7 @@ export class CachedResponses {
       protocol: "simple",
       isBeforeFence,
     });
-    if (found === "pass" || found === "stall") return found;
+    if (found === "pass" || found === "wait") return found;
     this.#session.ports.recorder.statement(sql);
     this.#session.extended.querySent(analysis);
     this.#respond(found.bytes);
@@ -112,7 +112,7 @@ export class CachedResponses {
       protocol: "extended",
       isBeforeFence,
     });
-    if (found === "stall") return "wait";
+    if (found === "wait") return "wait";
     if (found === "pass") {
       if (isBeforeFence) return this.#resolve(route, analysis);
       cache.startRecording();

@@ -62,7 +62,7 @@ type ResponseEffectsContext = Pick<
   | "names"
   | "cache"
   | "primaryLink"
-  | "dropStalled"
+  | "dropWaiting"
   | "recordState"
   | "onCommitted"
 > &
@@ -355,7 +355,7 @@ export class ResponseEffects implements EffectEvents {
   failed(pending: PendingResponse, link: NodeLink, frame: Uint8Array): boolean {
     const session = this.#session;
     if (pending.visibility === "nothing") return true;
-    if (session.copyIn.consumedProbe(pending, frame)) session.dropStalled();
+    if (session.copyIn.consumedProbe(pending, frame)) session.dropWaiting();
     session.ports.recorder.onError(link, frame, pending.kind === "Query");
     if (pending.kind === "Bind" && pending.subject instanceof Portal && isBeforePortal(frame))
       pending.subject.onBindRefused();
@@ -370,7 +370,7 @@ export class ResponseEffects implements EffectEvents {
     if (pending.kind === "Sync" && pending.visibility === "errors") {
       pending.visibility = "all";
       session.rejections.onWaitingFailed();
-      session.dropStalled(); // this is the waiting Query's response
+      session.dropWaiting(); // this is the waiting Query's response
     }
     if (!endsRequest(pending)) this.#onSegmentFailed(subjectOf(pending), link);
     return replacement === undefined;
@@ -420,7 +420,7 @@ export class ResponseEffects implements EffectEvents {
       if (later.subject === AWAITED) {
         later.visibility = "all";
         this.#session.rejections.onWaitingFailed();
-        this.#session.dropStalled();
+        this.#session.dropWaiting();
       } else if (isQueryMarker(later.subject)) later.subject.failed();
       // Only this node was sent the Sync, as COPY might have read it.
       if (later.isRead === "maybe") segment.fail(link);
@@ -430,7 +430,7 @@ export class ResponseEffects implements EffectEvents {
     if (isForQuery || isQueryMarker(subject)) this.#session.rejections.onWaitingFailed();
     if (isForQuery) {
       segment.failQuery(link);
-      this.#session.dropStalled();
+      this.#session.dropWaiting();
       return;
     }
     // The segment is one implicit transaction, so its work on the primary is undone.

@@ -245,7 +245,7 @@ export class SimpleQueries {
     if (route.kind === "lookup") {
       const fenced = isIdleRead && !isJoined ? this.#cached?.fencedLink(route) : undefined;
       const found = fenced && this.#cached?.query(statement, fenced, true);
-      if (found === "hit" || found === "stall") return found === "hit";
+      if (found === "hit" || found === "wait") return found === "hit";
       return session.internalQueries.resolveRoute(
         route,
         "simple",
@@ -265,7 +265,7 @@ export class SimpleQueries {
 
     // Respond without it if possible.
     const found = !isJoined && cache?.cachesResults && this.#cached?.query(statement, link);
-    if (found === "hit" || found === "stall") return found === "hit";
+    if (found === "hit" || found === "wait") return found === "hit";
     if (cache?.maySend(analysis) === false) return false;
     const changed = locations.changedFor(analysis);
     if (changed !== undefined) {

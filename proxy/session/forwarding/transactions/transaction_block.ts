@@ -72,7 +72,7 @@ type Fixed = {
   readonly link: NodeLink;
   /** Remains until the statement that fixes the block succeeds, so that it can be retried. */
   readonly log: BlockLog | undefined;
-  /** Remains while the block has only read or made settings, so that it can leave an unsuitable connection. */
+  /** Remains while the block has only read or made settings, so that it can leave an incompatible connection. */
   readonly readLog?: BlockLog | undefined;
 };
 
@@ -350,7 +350,7 @@ export class TransactionBlock implements BlockLocation {
 
   // ---------------------------------------------------------------- connections
 
-  /** Takes the next step to leave a pooled connection that does not suit the statement. True if there is none. */
+  /** Takes the next step to leave a pooled connection that is incompatible with the statement. True if there is none. */
   #checkConnection(
     link: NodeLink,
     use: BlockUse,

@@ -54,15 +54,15 @@ export class BatchRequests {
   }
 
   /**
-   * Builds the batch's request. The first `count` messages belong to a leading BEGIN. See `Opening`
+   * Builds the batch's request. The first `count` messages belong to a leading BEGIN. See `LeadingBegin`
    * for `snapshotAfter`.
    */
   request(count: number, snapshotAfter: number): NodeRequest {
     const end = this.#pending.length;
     const whole = this.#part(0, end);
     if (count === 0) return whole;
-    const opening = { begin: this.#part(0, count), count, whole, snapshotAfter };
-    return { ...this.#part(count, end), opening };
+    const leadingBegin = { begin: this.#part(0, count), count, whole, snapshotAfter };
+    return { ...this.#part(count, end), leadingBegin };
   }
 
   /** The nodes that have executed the message at this index, or will do so in the `LastCommit`. */
