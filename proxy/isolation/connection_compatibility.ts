@@ -5,6 +5,7 @@
  * Only the next statement is known. While a block can still move, its connection must be compatible only with
  * that statement. Otherwise it must be compatible with any that may follow.
  */
+
 import { PgpoolError } from "../../core/base/errors.ts";
 import type { Log } from "../../core/base/ports.ts";
 import type { NodeId } from "../../core/base/state.ts";
@@ -16,7 +17,7 @@ import type { AmbiguousTypes } from "../catalog/compiled_facts.ts";
 import type { SettingFacts } from "../catalog/setting_facts.ts";
 import { usesCatalog } from "../catalog/statement_reach.ts";
 import { customNamesOf, type SessionSettings } from "../server/session_settings.ts";
-import type { StatementText } from "../session/statements/peek_statement.ts";
+import type { StatementText } from "../session/protocol/statement_text.ts";
 import type { NextPath } from "./code/compiled_functions.ts";
 import { pathAfter, pathChangeOf, type SearchPath, searchPathOf } from "./code/search_paths.ts";
 import type { ConnectionState } from "./connection_state.ts";

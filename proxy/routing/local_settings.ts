@@ -6,7 +6,7 @@
 import type { StatementAnalysis } from "../../core/sql/analysis/statement_analysis.ts";
 import { isBegin, transactionEndOf } from "../../core/sql/analysis/transaction_end.ts";
 import { isTransactionMode } from "../../core/sql/analysis/tree_scan.ts";
-import type { ClientTransaction } from "./client_transaction.ts";
+import type { ClientTransaction } from "../transaction/client_transaction.ts";
 import type { RoutingRules } from "./rules.ts";
 
 /** pgpool depends on the session's values to read SQL and to enforce timeouts. A seed outlives its block. */

@@ -45,7 +45,7 @@ export function decideRead(
   if (forcedRoute !== undefined) return forcedRoute;
   if (session.isRetrying) return rules.routes.one(primary, "retried");
   // Select the node only after all lookups, so that retries do not skew the distribution.
-  const hasWaited = view.freshness?.hasWaited === true || session.block.isMoving === true;
+  const hasWaited = view.freshness?.hasWaited === true || session.block.isMoving;
   const reselects = rules.statementLevel && !hasWaited;
   let node = reselects ? reselectReadNode(session, view) : readingNode(session, view);
   if (isLagging(cluster, rules, node)) {

@@ -32,7 +32,7 @@ export function decideRoute(
   // In both protocols. (In Pgpool-II only in the simple one.)
   if (statement.kind === "pgpool") return rules.routes.pgpoolCommand;
   if (isPoolShow(statement)) return rules.routes.showPool;
-  const lookup = session.status === "I" ? undefined : lookupForEviction(analysis, session);
+  const lookup = session.status === "I" ? undefined : lookupForEviction(analysis, session, view);
   if (lookup !== undefined) return lookup;
   switch (cluster.mode) {
     case "raw":

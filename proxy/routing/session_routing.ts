@@ -10,8 +10,8 @@ import type {
 import { areOnlyJit, mayBeRole } from "../../core/sql/analysis/setting_changes.ts";
 import { isBegin, isPlainEnd, transactionEndOf } from "../../core/sql/analysis/transaction_end.ts";
 import { discardsAll } from "../../core/sql/syntax/statement.ts";
+import { ClientTransaction } from "../transaction/client_transaction.ts";
 import type { CatalogLookups } from "./catalog_lookups.ts";
-import { ClientTransaction } from "./client_transaction.ts";
 import {
   commitFunctionEffects,
   endFunctionEffects,

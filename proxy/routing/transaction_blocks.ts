@@ -3,8 +3,8 @@
 import type { ClusterState, NodeId } from "../../core/base/state.ts";
 import type { StatementAnalysis } from "../../core/sql/analysis/statement_analysis.ts";
 import { isPlainEnd } from "../../core/sql/analysis/transaction_end.ts";
+import type { BeginModes } from "../transaction/client_transaction.ts";
 import { isLagging, primaryOf } from "./balance.ts";
-import type { BeginModes } from "./client_transaction.ts";
 import { exemptsLocalSettings, isReplayable, onlySetsLocally } from "./local_settings.ts";
 import type { Route } from "./routes.ts";
 import type { RoutingRules } from "./rules.ts";
@@ -38,10 +38,11 @@ export function mayBeginOnStandby(
 export function lookupForEviction(
   analysis: StatementAnalysis,
   session: RoutingSession,
+  view: RoutingView,
 ): Route | undefined {
   if (session.isolation !== "unknown" || session.failed || analysis.statement.kind !== "select")
     return undefined;
-  return session.block.mayBeEvicted && onlySetsLocally(analysis)
+  return view.mayBeEvicted && onlySetsLocally(analysis)
     ? { kind: "lookup", lookups: isolationLookup }
     : undefined;
 }

@@ -17,6 +17,8 @@ export type RoutingView = {
   /** Undefined while read_consistency is `eventual`. */
   readonly freshness?: Freshness | undefined;
   readonly comparisons?: SettingComparisons;
+  /** Whether the open block can move, and its pool is stalled. */
+  readonly mayBeEvicted?: boolean;
   /** The route is only being explained, so the reason matters even with a single node. */
   readonly isPreview?: boolean;
 };

@@ -5,7 +5,7 @@ import * as fc from "fast-check";
 import { errorResponse } from "../../core/wire/backend.ts";
 import { BACKEND, FRONTEND } from "../../core/wire/codes.ts";
 import { QueryCache } from "../../proxy/query_cache/query_cache.ts";
-import type { StatementText } from "../../proxy/session/statements/peek_statement.ts";
+import type { StatementText } from "../../proxy/session/protocol/statement_text.ts";
 import { StatementCache } from "../../proxy/session/statements/statement_cache.ts";
 import type { StatementPolicy } from "../../proxy/session/statements/statement_policies.ts";
 import { cacheParams } from "../proxy/query_cache/cache_params.ts";

@@ -2,12 +2,13 @@
  * Relates one connection to changes of stored code. A statement's effect is decided when it is
  * sent, but it may then wait for a migration's lock and run the new code.
  */
+
 import type { NodeId } from "../../../core/base/state.ts";
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import type { TransactionControl } from "../../../core/sql/syntax/statement.ts";
 import type { FunctionChecksum } from "../../catalog/function_checksums.ts";
 import { mayWrite } from "../../catalog/statement_reach.ts";
-import type { StatementText } from "../../session/statements/peek_statement.ts";
+import type { StatementText } from "../../session/protocol/statement_text.ts";
 import { CallCheck } from "./call_check.ts";
 import type { ImplicitCode } from "./implicit_code.ts";
 

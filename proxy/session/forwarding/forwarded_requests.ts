@@ -1,6 +1,6 @@
 /**
  * The request handler for all modes in which pgpool does not replicate. It offers data to the fast
- * path first. Otherwise `ForwardedMessages` handles the client's messages, and `Responses` the servers'.
+ * path first. Otherwise `ForwardedMessages` handles the client's messages, and `ResponseReader` the servers'.
  */
 
 import type { StatementAnalysis } from "../../../core/sql/analysis/statement_analysis.ts";
@@ -72,6 +72,10 @@ export class ForwardedRequests implements RequestHandler {
       this.#parts.block.isMovable &&
       (lost || this.#parts.ports.leases?.isFree(id) === true)
     );
+  }
+
+  get mayBeEvicted(): boolean {
+    return this.#parts.transactions.mayBeEvicted;
   }
 
   get isPinnedToNode(): boolean {
@@ -155,15 +159,14 @@ export class ForwardedRequests implements RequestHandler {
   fromClient(chunk: Uint8Array): void {
     this.router.fence?.onClientData();
     if (!this.inTransaction && !this.isClientWaiting) this.transactionNumber++;
-    if (this.router.isAdaptive && !this.isClientWaiting)
-      balanceReads(this.#parts, this.#parts.learner);
+    if (this.router.isAdaptive && !this.isClientWaiting) this.#balanceReads(false);
     if (this.fastPath?.fromClient(chunk) === true) {
       this.#parts.largeUnnamed?.onMessages(chunk, 0, chunk.length);
       return;
     }
     this.catchUp();
     this.#parts.stream.receive(chunk);
-    this.#parts.block.setIdle(!this.isClientWaiting);
+    this.#parts.transactions.setIdle(!this.isClientWaiting);
     this.fastPath = this.#parts.learner.fastPath;
   }
 
@@ -175,7 +178,7 @@ export class ForwardedRequests implements RequestHandler {
       this.#parts.responses.toClient(chunk);
       return;
     }
-    this.#parts.responses.receive(link, chunk);
+    this.#parts.reader.receive(link, chunk);
     this.fastPath = this.#parts.learner.fastPath;
   }
 
@@ -190,7 +193,8 @@ export class ForwardedRequests implements RequestHandler {
   // ---------------------------------------------------------------- the fast path
 
   catchUp(): void {
-    this.fastPath?.catchUp();
+    const received = this.fastPath?.catchUp();
+    if (received !== undefined) this.#parts.reader.receive(received.link, received.bytes);
   }
 
   connectionAcquired(node: ByteSink): boolean {
@@ -239,16 +243,24 @@ export class ForwardedRequests implements RequestHandler {
         this.nodesChanged();
     } else if (router.isAdaptive && !this.inTransaction) {
       this.catchUp();
-      if (responses.empty && balanceReads(this.#parts, this.#parts.learner, true))
-        this.nodesChanged();
+      if (responses.empty && this.#balanceReads(true)) this.nodesChanged();
     }
   }
 
+  /** Returns whether the read node has changed. */
+  #balanceReads(isWaiting: boolean): boolean {
+    const from = this.router.loadBalanceNode;
+    if (this.inTransaction || !balanceReads(this.#parts, isWaiting)) return false;
+    const to = this.router.loadBalanceNode;
+    if (from !== undefined && to !== undefined) this.#parts.learner.switchReadNode(from, to);
+    return true;
+  }
+
   rejectWaiting(type: number, error: Uint8Array): boolean {
-    const { block, nodes, primaryLink, rejections, responses } = this.#parts;
+    const { nodes, primaryLink, rejections, responses, transactions } = this.#parts;
     const mayLackConnection = responses.empty && (primaryLink.lost || nodes.isPooled);
     const isRejected = mayLackConnection && rejections.waiting(type, error);
-    if (isRejected) block.setIdle(true);
+    if (isRejected) transactions.setIdle(true);
     return isRejected;
   }
 
@@ -271,7 +283,7 @@ export class ForwardedRequests implements RequestHandler {
   // ---------------------------------------------------------------- connections
 
   nodeLost(link: NodeLink, message: string): void {
-    this.#parts.nodeLost(link, message);
+    this.#parts.losses.lost(link, message);
   }
 
   onShutdownChecked(link: NodeLink, isAlive: boolean): void {
@@ -321,11 +333,15 @@ export class ForwardedRequests implements RequestHandler {
     link.markClean();
     this.#parts.largeUnnamed?.onReleased();
     if (link.fatal) this.#parts.losses.released(link);
-    return this.#parts.extended.released(link);
+    link.uninspected = "nothing";
+    const hadReserved = this.#parts.reserved.release(link);
+    const hasInternalStatement = this.#parts.internalQueries.released(link);
+    return this.router.statements.evictFrom(link) || hadReserved || hasInternalStatement;
   }
 
   onInternalQuery(link: NodeLink): void {
-    this.#parts.extended.onInternalQuery(link);
+    link.uninspected = "nothing"; // on the primary, that query inspects the client's settings
+    this.router.statements.parsed("")?.evictFrom(link);
   }
 
   // ---------------------------------------------------------------- the session
@@ -336,13 +352,13 @@ export class ForwardedRequests implements RequestHandler {
     const { statements, session } = this.router;
     for (const statement of previous.statements.values()) {
       statements.set(statement.name, movedStatement(statement, this.#parts.ports.statements));
-      if (statement instanceof InternalStatement) this.#parts.extended.internal.ensureStatements();
+      if (statement instanceof InternalStatement) this.#parts.internalResponses.ensureStatements();
     }
     this.#parts.onUnnamedParse(statements.parsed("")?.message.length ?? 0);
     session.mayHaveDefaults = previous.session.mayHaveDefaults;
     session.hasSetRole = previous.session.hasSetRole;
     if (!handler.#parts.block.isOffline) return;
-    this.#parts.block.inherit(handler.#parts.block);
+    this.#parts.transactions.inherit(handler.#parts.transactions);
     session.inheritBlock(previous.session);
   }
 
@@ -355,7 +371,7 @@ export class ForwardedRequests implements RequestHandler {
   }
 
   finished(): void {
-    this.#parts.block.stopTimers();
+    this.#parts.transactions.stopTimers();
     this.#parts.largeUnnamed?.end();
     this.#parts.cache?.onClosed();
     this.#parts.out.flush();

@@ -5,7 +5,7 @@
 
 import type { SessionStateLevel } from "../../../core/sql/analysis/session_effects.ts";
 import type { StatementAnalysis } from "../../../core/sql/analysis/statement_analysis.ts";
-import type { ClientTransaction } from "../../routing/client_transaction.ts";
+import type { ClientTransaction } from "../../transaction/client_transaction.ts";
 import type { ClientStream } from "../handler/client_stream.ts";
 import type { Observer, SessionPorts } from "../handler/ports.ts";
 import type { NodeLink } from "../protocol/pending_response.ts";
@@ -42,15 +42,21 @@ export interface SessionCore {
   waitDrained(): false;
   /** Retries a waiting message that was waiting for something other than a node. */
   resume(): void;
-  /** Drops the waiting message, which already has a response. */
-  dropWaiting(): void;
-  /** The state of the cluster or of the session's connections has changed. */
-  nodesChanged(): void;
-  nodeLost(link: NodeLink, message: string): void;
   /** Sends the client an error and terminates the session. */
   protocolViolation(message: string): true;
   /** Records the session state that a successful statement may have created. */
   recordState(analysis: StatementAnalysis): void;
   /** A query of the client has succeeded, and no rollback can undo it. */
   onCommitted(analysis: StatementAnalysis): void;
+}
+
+/** Events that begin in a part, and reenter the session at the top as those of its sockets do. */
+export interface HandlerEvents {
+  /** For the timer of a deferred BEGIN. Correct without `catchUp`. */
+  readonly hasOfflineBlock: boolean;
+  onBeginTimeout(): void;
+  /** Sends a read that waits on the fast path, or else routes the waiting message again. */
+  onFenceDone(options?: { readonly isRerouted: true }): void;
+  /** The state of the cluster or of the session's connections has changed. */
+  nodesChanged(): void;
 }

@@ -114,6 +114,8 @@ export class ClientStream {
   #observed = 0;
   /** Number of chunks received. */
   chunkCount = 0;
+  /** Increases whenever a message has been handled or dropped. */
+  messageCount = 0;
 
   /** Messages longer than `bufferedSizeMax` are streamed. */
   constructor(session: SessionDeps, budget?: MessageBudget, bufferedSizeMax = BUFFERED_SIZE_MAX) {
@@ -270,11 +272,16 @@ export class ClientStream {
       if (this.#observer !== undefined)
         for (let each = at + needed; each < next; each = endOfFrame(bytes, each))
           this.#observe(this.#observer, bytes, each, endOfFrame(bytes, each));
-      session.admission.onConsumed(bytes, at, next);
+      this.#onConsumed(bytes, at, next);
       at = next;
     }
     messages.flush(bytes, from, at);
     if (this.isReading) this.#state = "ready";
+  }
+
+  #onConsumed(bytes: Uint8Array, from: number, to: number): void {
+    this.messageCount++;
+    this.#session.admission.onConsumed(bytes, from, to);
   }
 
   /** The session has processed `size` more bytes together with the present message. */
@@ -344,7 +351,7 @@ export class ClientStream {
       if (available < prefix) return prefix;
       if (size <= this.#bufferedSizeMax && this.#tryReserve(size)) return size;
       if (isIgnored) {
-        session.admission.onConsumed(bytes, at, end);
+        this.#onConsumed(bytes, at, end);
         this.#skipRest(size - available);
         return 0;
       }
@@ -361,7 +368,7 @@ export class ClientStream {
     if (canStream !== "wait" && this.#observer !== undefined)
       this.#observe(this.#observer, bytes, at, end);
     if (canStream !== "wait" && session.message(type, bytes, at, end, false)) {
-      session.admission.onConsumed(bytes, at, end);
+      this.#onConsumed(bytes, at, end);
       this.#releaseReservation();
       this.#bodyLeft = size - available;
       this.#isForwarded = messages.beginStreaming(bytes, at);
@@ -465,7 +472,7 @@ export class ClientStream {
     const rest = backlog[0];
     if (rest === undefined) return;
     const size = endOfFrame(rest, 0);
-    this.#session.admission.onConsumed(rest, 0, Math.min(size, rest.length));
+    this.#onConsumed(rest, 0, Math.min(size, rest.length));
     backlog[0] = rest.subarray(size);
     this.#skipRest(Math.max(0, size - rest.length));
   }

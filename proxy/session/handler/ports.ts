@@ -13,7 +13,7 @@ import type { Role } from "../../server/login_identity.ts";
 import type { InternalQueryWaits } from "../../stats/internal_query_waits.ts";
 import type { OwnPid } from "../protocol/own_pid.ts";
 import type { ByteSink, NodeLink } from "../protocol/pending_response.ts";
-import type { StatementText } from "../statements/peek_statement.ts";
+import type { StatementText } from "../protocol/statement_text.ts";
 import type { StatementPolicies } from "../statements/statement_policies.ts";
 import type { StatementSharing } from "../statements/statement_sharing.ts";
 import type { ChunkCount } from "./other_sessions.ts";

@@ -4,8 +4,8 @@ import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import type { TransactionStatus } from "../../../core/wire/backend.ts";
 import { errorResponse } from "../../../core/wire/backend.ts";
 import type { LookupQuery } from "../../catalog/lookups/session_catalog.ts";
-import type { ClientTransaction } from "../../routing/client_transaction.ts";
 import type { Protocol } from "../../routing/route.ts";
+import type { ClientTransaction } from "../../transaction/client_transaction.ts";
 import { maySetTransactionMode } from "../protocol/effects.ts";
 import {
   closeAndRun,

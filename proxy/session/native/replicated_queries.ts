@@ -31,7 +31,7 @@ import {
   queryMessage,
   withPosition,
 } from "../protocol/messages.ts";
-import type { StatementText } from "../statements/peek_statement.ts";
+import type { StatementText } from "../protocol/statement_text.ts";
 import type { Destination, LookupFailure } from "./destinations.ts";
 import { respondEarly } from "./early_responses.ts";
 import { isOrderIndependent, leadsInBlock, opensTransaction } from "./extended/batch_rules.ts";

@@ -25,9 +25,9 @@ import type {
 import { mayPartlyPersist } from "../protocol/effects.ts";
 import type { ByteSink } from "../protocol/pending_response.ts";
 import { fieldOf } from "../protocol/server_frames.ts";
+import type { StatementText } from "../protocol/statement_text.ts";
 import type { SessionRouter } from "../router/router.ts";
 import { ClientNames } from "../statements/client_names.ts";
-import type { StatementText } from "../statements/peek_statement.ts";
 import type { StatementRegistry } from "../statements/statement_registry.ts";
 import { ClientOutput } from "./client_output.ts";
 import { CommitCoordinator } from "./commit_coordinator.ts";

@@ -19,8 +19,8 @@ import type { CachedDatabase, VersionedDependency } from "../../query_cache/cach
 import type { QueryCache } from "../../query_cache/query_cache.ts";
 import type { SharedResults } from "../../query_cache/shared_results.ts";
 import type { PendingCommit } from "../../query_cache/table_versions.ts";
-import type { ClientTransaction } from "../../routing/client_transaction.ts";
 import type { InternalQueryWaits } from "../../stats/internal_query_waits.ts";
+import type { ClientTransaction } from "../../transaction/client_transaction.ts";
 import type { NodeLink } from "../protocol/pending_response.ts";
 import { commitOf } from "../protocol/transaction_ends.ts";
 import type { SessionRouter } from "../router/router.ts";

@@ -9,9 +9,9 @@ import {
   replicates,
 } from "../../../core/base/state.ts";
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
-import type { ClientTransaction } from "../../routing/client_transaction.ts";
 import type { Protocol } from "../../routing/route.ts";
 import type { Route, RouteTable } from "../../routing/routes.ts";
+import type { ClientTransaction } from "../../transaction/client_transaction.ts";
 import type { StatementRegistry } from "../statements/statement_registry.ts";
 
 /** pg_terminate_backend() and pg_cancel_backend() go to the node on which that server process serves a client of pgpool. */

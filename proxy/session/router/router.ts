@@ -22,7 +22,6 @@ import {
   primaryOf,
   seededRandom,
 } from "../../routing/balance.ts";
-import type { BeginModes, ClientTransaction } from "../../routing/client_transaction.ts";
 import { endFunctionEffects, takeCreatedTempFlag } from "../../routing/executed_functions.ts";
 import type { SessionFence } from "../../routing/freshness.ts";
 import { withIndirectCalls } from "../../routing/functions.ts";
@@ -46,6 +45,7 @@ import { acquiresSnapshot } from "../../routing/snapshot_routing.ts";
 import { expectedNode, mayBeginOnStandby } from "../../routing/transaction_blocks.ts";
 import type { RoutingView } from "../../routing/view.ts";
 import { recordWrittenTables, takeChanged, takeCommitted } from "../../routing/written_tables.ts";
+import type { BeginModes, ClientTransaction } from "../../transaction/client_transaction.ts";
 import { endsWithTransaction, looksStateless, mayCreateTemporary } from "../protocol/effects.ts";
 import { isAllowedWhenAborted } from "../protocol/transaction_ends.ts";
 import { StatementRegistry } from "../statements/statement_registry.ts";
@@ -83,6 +83,8 @@ interface RoutedRequests {
   readonly isPinnedToNode: boolean;
   /** True in a block that has no connection to the primary. */
   readonly defersPrimary?: boolean;
+  /** See `RoutingView.mayBeEvicted`. */
+  readonly mayBeEvicted?: boolean;
 }
 
 export class SessionRouter extends SqlDecoder {
@@ -356,7 +358,17 @@ export class SessionRouter extends SqlDecoder {
     const { random } = this.#engine;
     const { catalog, fence: freshness } = this;
     const [writes, comparisons] = [this.#writes, this.#comparisons];
-    return { cluster, rules: this.rules, random, catalog, writes, freshness, comparisons };
+    const mayBeEvicted = this.requests?.mayBeEvicted === true;
+    return {
+      cluster,
+      rules: this.rules,
+      random,
+      catalog,
+      writes,
+      freshness,
+      comparisons,
+      mayBeEvicted,
+    };
   }
 
   /** Whether the settings may treat functions in a stateless read as writes. */

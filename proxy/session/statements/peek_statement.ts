@@ -6,8 +6,7 @@ import { HEADER_SIZE } from "../../../core/wire/frame.ts";
 import { TEXT_LENGTH_MAX } from "../../parser/parser.ts";
 import { BUFFERED_SIZE_MAX, cstringEnd, text } from "../protocol/messages.ts";
 import { int32 } from "../protocol/server_frames.ts";
-
-export type StatementText = { readonly analysis: StatementAnalysis; readonly sql: string };
+import type { StatementText } from "../protocol/statement_text.ts";
 
 /** The parts of `SessionRouter` that are used here. */
 interface Analyzer {
@@ -72,3 +71,6 @@ export function peekAnyStatement(
   const sql = router.decodePrefix(message, from, end);
   return { sql, analysis: router.analyzePrefix(sql) };
 }
+
+/** The first two letters of SQL that is no BEGIN or START. */
+export const notBegin = /^(?!be|st)[a-z]/i;

@@ -3,15 +3,12 @@
  * Query or a Bind. Its message may be read several times: the fast path declines it, it waits, or
  * it is retried on another node. Messages are consumed in order, so the verdicts form a queue.
  */
+
 import { FRONTEND } from "../../../core/wire/codes.ts";
 import { HEADER_SIZE } from "../../../core/wire/frame.ts";
 import { executionAt } from "../protocol/statement_request.ts";
-import {
-  endOfMessage,
-  type PrefixAnalyzer,
-  peekAnyStatement,
-  type StatementText,
-} from "./peek_statement.ts";
+import type { StatementText } from "../protocol/statement_text.ts";
+import { endOfMessage, type PrefixAnalyzer, peekAnyStatement } from "./peek_statement.ts";
 import type { ClientIdentity, StatementPolicies } from "./statement_policies.ts";
 
 interface Router extends PrefixAnalyzer {

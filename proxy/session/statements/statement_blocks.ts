@@ -1,4 +1,5 @@
 /** Matches the statements of a process's clients against the operator's blocks. */
+
 import {
   type StatementBlock,
   StatementBlocked,
@@ -7,7 +8,7 @@ import {
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import { toErrorResponse } from "../../../core/wire/backend.ts";
 import { statementFingerprint } from "../../stats/statement_stats.ts";
-import type { StatementText } from "./peek_statement.ts";
+import type { StatementText } from "../protocol/statement_text.ts";
 import type { StatementPolicy } from "./statement_policies.ts";
 
 export class StatementBlocks implements StatementPolicy {

@@ -24,7 +24,7 @@ export function updateBlock(
 ): void {
   if (rules.replicates) return;
   const place = (node: NodeId | undefined, isMovable: boolean) => {
-    session.block = { node, isMovable, isLazy: false };
+    Object.assign(session, { block: { node, isMovable, isLazy: false } });
   };
   const { statement } = analysis;
   if (status === "I") place(undefined, false);

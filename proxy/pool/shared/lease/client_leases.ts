@@ -16,8 +16,8 @@ import type { PoolLoad, PoolLoads } from "../../../routing/adaptive_balance.ts";
 import type { Backend } from "../../../server/backend.ts";
 import type { PooledConnections } from "../../../session/handler/ports.ts";
 import { IDLE, type NodeLink } from "../../../session/protocol/pending_response.ts";
+import type { StatementText } from "../../../session/protocol/statement_text.ts";
 import type { Session } from "../../../session/session.ts";
-import type { StatementText } from "../../../session/statements/peek_statement.ts";
 import { BackendSet } from "../../backend_set.ts";
 import type { ServerConnection } from "../connections/server_connection.ts";
 import { Listener } from "../listen/listener.ts";
@@ -243,7 +243,7 @@ export class ClientLeases
   }
 
   beforeStatement(analysis: StatementAnalysis, sql: string, isAlone: boolean): "wait" | undefined {
-    const { isReplayable = false } = this.host.session.router.transaction.block;
+    const { isReplayable } = this.host.session.router.transaction.block;
     this.state.beforeStatement(analysis, sql, isAlone, isReplayable);
     for (const lease of this.#leases) {
       if (lease?.server === undefined || lease.isBusy) continue;

@@ -2,12 +2,13 @@
 
 import type { RouteReason } from "../../../../core/reports/view/route_reasons.ts";
 import type { StatementAnalysis } from "../../../../core/sql/analysis/statement_analysis.ts";
+import type { TransactionBlock } from "../../../transaction/transaction_block.ts";
 import type { NodeLink } from "../../protocol/pending_response.ts";
-import type { StatementText } from "../../statements/peek_statement.ts";
+import type { StatementText } from "../../protocol/statement_text.ts";
 import type { SessionCore } from "../session_core.ts";
 import type { StatementPoolingContext } from "../transactions/statement_pooling.ts";
 import { StatementPooling } from "../transactions/statement_pooling.ts";
-import type { TransactionBlock } from "../transactions/transaction_block.ts";
+import type { TransactionManager } from "../transactions/transaction_manager.ts";
 import type { SessionNodes } from "./nodes.ts";
 import { type SequenceGuardContext, sendSequenceGuard } from "./sequence_guards.ts";
 
@@ -16,6 +17,7 @@ type ExecutionsContext = Pick<SessionCore, "ports" | "router" | "cache"> &
   StatementPoolingContext & {
     readonly nodes: SessionNodes;
     readonly block: TransactionBlock;
+    readonly transactions: TransactionManager;
   };
 
 export type Execution = StatementText & {
@@ -39,13 +41,13 @@ export class Executions {
 
   /** Call before queuing the response of a Query or Execute. */
   onSent({ analysis, sql, link, reason, label, bound, isFollowed }: Execution): void {
-    const { block, cache, nodes, ports, router } = this.#session;
+    const { cache, nodes, ports, router, transactions } = this.#session;
     if (ports.leases?.rejectsBlocks === true) {
       this.#statementPooling ??= new StatementPooling(this.#session);
       this.#statementPooling.onExecute(analysis);
     }
     nodes.onExecute(analysis, link, isFollowed);
-    block.onExecute(analysis);
+    transactions.onExecute(analysis);
     // PostgreSQL refuses a Parse of several statements, so a COMMIT among them ends nothing.
     if (label === "" || !analysis.containsTransactionEnd) router.onSent(analysis);
     cache?.onSent(analysis, link);
@@ -56,7 +58,7 @@ export class Executions {
   /** Call after the client's Query or Sync. `isLast`: no more input has arrived. */
   onRequestSent(link: NodeLink, isLast: boolean): void {
     this.#statementPooling?.onRequestSent();
-    this.#session.block.onRequestSent(link, isLast);
+    this.#session.transactions.onRequestSent(link, isLast);
   }
 
   onDrained(): void {

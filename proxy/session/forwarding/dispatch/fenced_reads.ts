@@ -24,7 +24,7 @@ import type { Protocol } from "../../../routing/route.ts";
 import { mayTakeSnapshot } from "../../../routing/snapshot_routing.ts";
 import type { NodeLink } from "../../protocol/pending_response.ts";
 import type { InternalQueries } from "../internal_queries/internal_queries.ts";
-import type { SessionCore } from "../session_core.ts";
+import type { HandlerEvents, SessionCore } from "../session_core.ts";
 import type { SessionNodes } from "./nodes.ts";
 import type { Rejections } from "./rejections.ts";
 
@@ -35,8 +35,7 @@ type FencedReadsContext = Pick<
   readonly nodes: SessionNodes;
   readonly rejections: Rejections;
   readonly internalQueries: InternalQueries;
-  /** Sends a read that waits on the fast path, or else routes the waiting message again. */
-  onFenceDone(options?: { readonly isRerouted: true }): void;
+  readonly handler: HandlerEvents;
 };
 
 export interface FencedReadsDeps {
@@ -240,7 +239,7 @@ export class FencedReads implements SessionFence {
         else if (fence.isDenied(node)) this.invalidate();
         else this.#state = "expired";
       }
-      this.#session.onFenceDone();
+      this.#session.handler.onFenceDone();
     };
     fence.wait(node, { point, openedAt, startedAt, onDone });
   }
@@ -256,7 +255,7 @@ export class FencedReads implements SessionFence {
       this.#stale = undefined;
       this.#point = point;
       this.#state = "passed";
-      this.#session.onFenceDone({ isRerouted: true });
+      this.#session.handler.onFenceDone({ isRerouted: true });
     };
     const [openedAt, startedAt] = [connection?.openedAt ?? 0, this.#fence.clock()];
     this.#fence.wait(node, { point, openedAt, startedAt, onDone });

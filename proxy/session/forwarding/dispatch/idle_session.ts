@@ -1,11 +1,11 @@
 /** Tells whether earlier requests have left anything that could affect the next one. */
 
 import type { StatementAnalysis } from "../../../../core/sql/analysis/statement_analysis.ts";
+import type { TransactionBlock } from "../../../transaction/transaction_block.ts";
 import { FAILED, IDLE } from "../../protocol/pending_response.ts";
 import type { Segment } from "../extended/segment.ts";
 import type { SessionCore } from "../session_core.ts";
 import type { CopyIn } from "../simple/copy_in.ts";
-import type { TransactionBlock } from "../transactions/transaction_block.ts";
 
 export type IdleSessionContext = Pick<
   SessionCore,

@@ -8,6 +8,7 @@ import type { StatementAnalysis } from "../../../../core/sql/analysis/statement_
 import { mayDropNames } from "../../protocol/effects.ts";
 import type { NodeLink } from "../../protocol/pending_response.ts";
 import { FAILED, IDLE } from "../../protocol/pending_response.ts";
+import type { Segment } from "../extended/segment.ts";
 import type { SessionCore } from "../session_core.ts";
 import type { NodeSettings } from "../settings/node_settings.ts";
 import { Pipeline } from "./pipeline.ts";
@@ -17,8 +18,7 @@ type NodesContext = Pick<
   "ports" | "router" | "responses" | "transaction" | "cache" | "primaryLink"
 > & {
   readonly settings: NodeSettings;
-  readonly losses: { awaitsShutdownCheck(link: NodeLink): boolean };
-  readonly segment: { readonly staysOnPrimary: boolean };
+  readonly segment: Segment;
 };
 
 export class SessionNodes {
@@ -83,8 +83,8 @@ export class SessionNodes {
    * connection and gives it the session's settings.
    */
   mayFollow(link: NodeLink, analysis?: StatementAnalysis): boolean {
-    const { losses, ports, responses, settings } = this.#session;
-    if (link.lost && (this.#needsPrimary(link) || losses.awaitsShutdownCheck(link))) return false;
+    const { ports, responses, settings } = this.#session;
+    if (link.lost && (this.#needsPrimary(link) || link.uncheckedLoss !== undefined)) return false;
     if (responses.empty) {
       const isAcquired = ports.leases?.acquire(link);
       this.hasQueuedStatement = isAcquired === false && analysis !== undefined;

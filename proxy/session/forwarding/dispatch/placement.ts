@@ -8,33 +8,37 @@ import type { StatementAnalysis } from "../../../../core/sql/analysis/statement_
 import { literal } from "../../../../core/sql/syntax/quoting.ts";
 import { FRONTEND } from "../../../../core/wire/codes.ts";
 import { isMovableRead } from "../../../catalog/movable_reads.ts";
-import type { ClientTransaction } from "../../../routing/client_transaction.ts";
 import type { Protocol } from "../../../routing/route.ts";
 import type { NodesRoute } from "../../../routing/routes.ts";
+import type { BlockLog } from "../../../transaction/block_log.ts";
+import type { Target } from "../../../transaction/block_use.ts";
+import type { ClientTransaction } from "../../../transaction/client_transaction.ts";
+import type { TransactionBlock } from "../../../transaction/transaction_block.ts";
 import type { Targets } from "../../handler/internal_responses.ts";
 import { isFetch, takesSnapshot } from "../../protocol/effects.ts";
 import type { NodeLink } from "../../protocol/pending_response.ts";
-import type { StatementText } from "../../statements/peek_statement.ts";
+import type { StatementText } from "../../protocol/statement_text.ts";
 import type { Portal, Prepared } from "../../statements/statements.ts";
 import type { Segment } from "../extended/segment.ts";
 import type { InternalQueries } from "../internal_queries/internal_queries.ts";
+import type { LookupsContext } from "../route/lookups.ts";
+import { resolveRoute } from "../route/lookups.ts";
 import type { SessionCore } from "../session_core.ts";
-import type { BlockLog } from "../transactions/block_log.ts";
-import type { BlockView, Target } from "../transactions/block_use.ts";
-import { targetInBlock } from "../transactions/block_use.ts";
 import { shapeOf, statementSize } from "../transactions/request_shape.ts";
-import type { TransactionBlock } from "../transactions/transaction_block.ts";
+import type { BlockView } from "./block_target.ts";
+import { targetInBlock } from "./block_target.ts";
 import type { SessionNodes } from "./nodes.ts";
 
 type PlacementContext = Pick<
   SessionCore,
   "ports" | "router" | "responses" | "transaction" | "names" | "primaryLink"
-> & {
-  readonly nodes: SessionNodes;
-  readonly block: TransactionBlock;
-  readonly internalQueries: InternalQueries;
-  readonly segment: Segment;
-};
+> &
+  LookupsContext & {
+    readonly nodes: SessionNodes;
+    readonly block: TransactionBlock;
+    readonly internalQueries: InternalQueries;
+    readonly segment: Segment;
+  };
 
 export type Routed = { readonly link: NodeLink; readonly reason: RouteReason };
 
@@ -56,7 +60,7 @@ export class Placement implements BlockView {
     step: "Parse" | "Bind",
     isStateless: boolean,
   ): Routed | undefined {
-    const { internalQueries, nodes, primaryLink, router, segment } = this.#session;
+    const { nodes, primaryLink, router, segment } = this.#session;
     this.isGuess = false;
     const holder = this.holderFor(analysis, "extended");
     if (holder !== undefined)
@@ -72,7 +76,7 @@ export class Placement implements BlockView {
       this.isGuess = true;
       return { link: nodes.linkTo(router.routedPrimary), reason: "load_balanced" };
     }
-    internalQueries.resolveRoute(route, "extended", takesSnapshot(analysis, "Parse"));
+    resolveRoute(this.#session, route, "extended", takesSnapshot(analysis, "Parse"));
     return undefined;
   }
 

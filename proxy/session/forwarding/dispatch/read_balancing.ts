@@ -2,26 +2,24 @@
 
 import type { NodeId } from "../../../../core/base/state.ts";
 import type { Segment } from "../extended/segment.ts";
-import type { RouteLearner } from "../fast_path/route_learner.ts";
 import type { SessionCore } from "../session_core.ts";
 
 type ReadBalancingContext = Pick<SessionCore, "ports" | "router" | "responses" | "transaction"> & {
   readonly segment: Segment;
-  readonly inTransaction: boolean;
 };
 
 /**
  * load_balance_policy = adaptive: changes the read node between transactions. A pipeline or block keeps
  * one node, so a change never costs a round trip. Returns whether the node has changed. The caller
- * must ensure that no response is pending.
+ * must ensure that the client is idle and outside a transaction.
  */
 export function balanceReads(
   session: ReadBalancingContext,
-  learner: RouteLearner,
+
   isWaiting = false,
 ): boolean {
   const { ports, router, segment, transaction } = session;
-  if (session.inTransaction || transaction.hasBegun || segment.isOpen) return false;
+  if (transaction.hasBegun || segment.isOpen) return false;
   const loads = ports.leases?.loads;
   if (loads === undefined) return false;
   const from = router.loadBalanceNode;
@@ -30,7 +28,7 @@ export function balanceReads(
   // In another queue the read would lose its position, and restart query_wait_timeout.
   if (isWaiting && loads.loadOf(to)?.isFull !== false) return false;
   router.switchReadNode(to);
-  if (from !== undefined) learner.switchReadNode(from, to);
+
   return true;
 }
 

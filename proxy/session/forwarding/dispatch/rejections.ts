@@ -5,15 +5,16 @@
 
 import { FRONTEND } from "../../../../core/wire/codes.ts";
 import { HEADER_SIZE } from "../../../../core/wire/frame.ts";
+import type { TransactionBlock } from "../../../transaction/transaction_block.ts";
+import { isDeclarable } from "../../../transaction/transaction_block.ts";
 import { cancelled } from "../../protocol/messages.ts";
 import { FAILED } from "../../protocol/pending_response.ts";
-import type { Extended } from "../extended/extended.ts";
+import { endOfMessage, notBegin, peekStatement } from "../../statements/peek_statement.ts";
 import type { Segment } from "../extended/segment.ts";
-import type { InternalQueries } from "../internal_queries/internal_queries.ts";
+import type { InternalWait } from "../responses/internal_wait.ts";
 import type { SessionCore } from "../session_core.ts";
-import type { BlockControl } from "../transactions/block_control.ts";
 import { boundaryIn, skippedBoundaryIn } from "../transactions/skipped_boundaries.ts";
-import type { TransactionBlock } from "../transactions/transaction_block.ts";
+import type { TransactionManager } from "../transactions/transaction_manager.ts";
 
 type RejectionsContext = Pick<
   SessionCore,
@@ -27,13 +28,11 @@ type RejectionsContext = Pick<
   | "primaryLink"
   | "waitDrained"
   | "resume"
-  | "dropWaiting"
   | "ended"
 > & {
   readonly block: TransactionBlock;
-  readonly control: BlockControl;
-  readonly internalQueries: InternalQueries;
-  readonly extended: Extended;
+  readonly transactions: TransactionManager;
+  readonly internalWait: InternalWait;
   readonly segment: Segment;
 };
 
@@ -42,6 +41,8 @@ export class Rejections {
   #cancelsInFlight = 0;
   /** Whether a request that began outside a block was rejected, and its Sync has not arrived. */
   #isSkipping = false;
+  /** The error for the statement after the waiting BEGIN. Drivers send no ROLLBACK after a failed BEGIN. */
+  deferredError: Uint8Array | undefined;
 
   constructor(session: RejectionsContext) {
     this.#session = session;
@@ -55,11 +56,11 @@ export class Rejections {
     const [type] = message;
     // A retry of the segment on another node would run this statement too.
     if (type !== FRONTEND.Query || segment.isOpen) retryBuffer.invalidate();
-    this.#session.extended.onMessageDropped();
+
     // A later Bind must not find the previous unnamed statement.
     if (type === FRONTEND.Query || (type === FRONTEND.Parse && message[HEADER_SIZE] === 0))
       names.statements.delete("");
-    if (type !== FRONTEND.Query) return segment.reject(error);
+    if (type !== FRONTEND.Query) return this.failSegment(error);
     // After a COMMIT without Sync, only the server knows the status for ReadyForQuery.
     if (segment.isOpen && transaction.isOpen && transaction.status === "I") {
       responses.toClient(error);
@@ -68,14 +69,29 @@ export class Rejections {
     return true;
   }
 
+  /** Rejects a message of the extended protocol. Returns false if it must wait. */
+  message(error: Uint8Array): boolean {
+    return this.#session.responses.empty ? this.failSegment(error) : this.#session.waitDrained();
+  }
+
+  /** Like `message`, while the client awaits no response. */
+  failSegment(error: Uint8Array): true {
+    const { responses, segment, transaction, transactions } = this.#session;
+    responses.toClient(error);
+    segment.discardUntilSync();
+    segment.fail();
+    if (transaction.isOpen) transactions.abort();
+    return true;
+  }
+
   /** Fails a Query or FunctionCall. Requires that no response is pending. */
   query(error: Uint8Array): void {
-    const { block, responses, segment, transaction, primaryLink } = this.#session;
+    const { block, primaryLink, responses, segment, transaction, transactions } = this.#session;
     responses.toClient(error);
     // No ReadyForQuery has shown a transaction that has begun in the segment.
     const isBegun = primaryLink.inSegment && !transaction.isOpen && transaction.status !== "I";
     if (segment.isOpen) segment.abort(); // the Query would have ended the segment
-    if (transaction.isOpen && !block.link?.lost) block.abort();
+    if (transaction.isOpen && !block.link?.lost) transactions.abort();
     if (isBegun && !primaryLink.lost) primaryLink.assumeStatus(FAILED);
     responses.sendReady();
   }
@@ -90,11 +106,25 @@ export class Rejections {
     const session = this.#session;
     const { waiting } = session.stream;
     if (type === FRONTEND.Sync) return false;
-    if (waiting !== undefined && session.control.tryDeferRejection(waiting, error)) return true;
+    if (waiting !== undefined && this.#tryDefer(waiting, error)) return true;
     this.onWaitingFailed();
-    session.dropWaiting();
+    session.stream.dropWaiting();
     if (isSimple(type)) this.query(error);
-    else session.segment.reject(error);
+    else this.failSegment(error);
+    return true;
+  }
+
+  /** Saves the error if the waiting message is a BEGIN, which must then be retried. */
+  #tryDefer(message: Uint8Array, error: Uint8Array): boolean {
+    const { ports, router, segment, transaction } = this.#session;
+    if (this.deferredError !== undefined || transaction.hasBegun || transaction.isOpen)
+      return false;
+    // Work in an open segment needs its Sync, and statement pooling allows no block.
+    if (segment.isOpen || ports.leases?.rejectsBlocks) return false;
+    const isWhole = endOfMessage(message, 0) <= message.length;
+    const statement = isWhole ? peekStatement(router, message, 0, notBegin) : undefined;
+    if (statement === undefined || !isDeclarable(statement)) return false;
+    this.deferredError = error;
     return true;
   }
 
@@ -117,21 +147,21 @@ export class Rejections {
    * BEGIN, or has pipelined more, must not continue in autocommit.
    */
   onWaitingFailed(): void {
-    const { block, router, stream, transaction } = this.#session;
+    const { router, stream, transaction, transactions } = this.#session;
     const { waiting } = stream;
     if (waiting === undefined || transaction.isOpen || transaction.hasBegun) return;
     this.#isSkipping = !isSimple(waiting[0]);
-    if (boundaryIn(waiting, router) === "begin") block.declareFailed();
+    if (boundaryIn(waiting, router) === "begin") transactions.declareFailed();
   }
 
   /** Returns whether the message belongs to such a request. One that also ends its block leaves none open. */
   onSkipped(message: Uint8Array): boolean {
     if (!this.#isSkipping) return false;
-    const { block, router } = this.#session;
+    const { block, router, transactions } = this.#session;
     const boundary = skippedBoundaryIn(message, router);
-    if (boundary === "begin") block.declareFailed();
+    if (boundary === "begin") transactions.declareFailed();
     else if (boundary === "end" && block.isOffline) {
-      block.end();
+      transactions.end();
       router.onReady("I");
       router.onTransactionOver();
     }
@@ -140,6 +170,7 @@ export class Rejections {
 
   onSync(): void {
     this.#isSkipping = false;
+    this.deferredError = undefined; // a BEGIN that was only prepared leaves no block
   }
 
   // ---------------------------------------------------------------- cancel requests
@@ -151,7 +182,9 @@ export class Rejections {
 
   /** The waiting message fails even if the internal query completes before the cancel request arrives. */
   onCancel(sending: Promise<unknown> | undefined): void {
-    if (!this.#session.internalQueries.onCancel()) return;
+    const { internalWait, responses, router } = this.#session;
+    const awaitsRetry = router.session.isRetrying && responses.at(0)?.visibility === "nothing";
+    if (!internalWait.cancel(awaitsRetry)) return;
     this.#cancelsInFlight++;
     void Promise.resolve(sending).then(() => this.#session.ports.soon(() => this.#delivered()));
   }
@@ -165,8 +198,8 @@ export class Rejections {
 
   /** Call when no responses are pending. A cancel request may have missed an internal query. */
   rejectIfCancelled(): void {
-    const { internalQueries, responses, stream, transaction } = this.#session;
-    if (this.isBeingCancelled || !internalQueries.takeCancelled()) return;
+    const { internalWait, responses, stream, transaction } = this.#session;
+    if (this.isBeingCancelled || !internalWait.end()) return;
     // After a COMMIT without Sync only the server knows the ReadyForQuery status, so the message runs.
     if (transaction.isOpen && transaction.status === "I") return;
     const { waitingType } = stream;

@@ -4,6 +4,7 @@ import { TARGET } from "../../../../core/wire/codes.ts";
 import { closeComplete, cstringEnd, invalidString } from "../../protocol/messages.ts";
 import type { NodeLink } from "../../protocol/pending_response.ts";
 import type { Named } from "../../statements/client_names.ts";
+import { respond } from "../admit/local_response.ts";
 import type { SessionNodes } from "../dispatch/nodes.ts";
 import { sendClose, sendFlushOrSync } from "../internal_queries/internal_sends.ts";
 import type { ReservedNames } from "../prepared/reserved_names.ts";
@@ -25,13 +26,10 @@ type ClientClosesContext = Pick<
 > & {
   readonly nodes: SessionNodes;
   readonly segment: Segment;
-};
-
-interface ExtendedDeps {
   readonly locations: StatementLocations;
   readonly reserved: ReservedNames;
   readonly internalRequests: InternalRequests;
-}
+};
 
 /**
  * Returns false if the message must wait. In-flight messages may still create the name or fail to
@@ -39,7 +37,7 @@ interface ExtendedDeps {
  */
 export function handleClose(
   session: ClientClosesContext,
-  extended: ExtendedDeps,
+
   bytes: Uint8Array,
   at: number,
   end: number,
@@ -48,12 +46,11 @@ export function handleClose(
   if (target === undefined) return session.protocolViolation(invalidString);
   const { portal, name, kind } = target;
   const { nodes, ports, responses, segment } = session;
-  if (session.names.isInternal(kind, name))
-    return extended.internalRequests.message(bytes, at, end);
-  const holders = holdersOf(session, extended, target);
+  if (session.names.isInternal(kind, name)) return session.internalRequests.message(bytes, at, end);
+  const holders = holdersOf(session, target);
   if (holders.length === 0 && responses.empty && !responses.clientFull && isValid(bytes, at, end)) {
     session.names.resolve(session.names.close(kind, name), holders, "good");
-    return extended.internalRequests.reply(closeComplete);
+    return respond(session, closeComplete);
   }
   // Only the active server knows whether an error skips the Close. Closing an unknown name is not
   // an error.
@@ -88,8 +85,7 @@ const linksAmong = (all: readonly (NodeLink | undefined)[], some: readonly NodeL
  * connection to it. Shared statements stay open for other clients.
  */
 function holdersOf(
-  { ports, primaryLink, responses }: ClientClosesContext,
-  { locations, reserved }: ExtendedDeps,
+  { locations, ports, primaryLink, reserved, responses }: ClientClosesContext,
   { statement, portal, name, kind }: Named,
 ): readonly NodeLink[] {
   const named = kind === "S" ? (statement?.named ?? locations.linksPreparedBySql(name)) : undefined;

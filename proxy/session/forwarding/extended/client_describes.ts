@@ -1,19 +1,24 @@
 /** Handles the client's Describe: sends it to one node, unless the response is cached. */
 
+import type { TransactionBlock } from "../../../transaction/transaction_block.ts";
 import { invalidString, noData, transactionFailed } from "../../protocol/messages.ts";
 import { IDLE, type NodeLink } from "../../protocol/pending_response.ts";
 import type { Named } from "../../statements/client_names.ts";
 import { parametersByName } from "../../statements/parameters.ts";
 import { renamed } from "../../statements/shared_statements.ts";
 import { Portal, type Prepared } from "../../statements/statements.ts";
+import type { Acquisition } from "../acquire/acquisition.ts";
+import { respond } from "../admit/local_response.ts";
 import type { SessionNodes } from "../dispatch/nodes.ts";
 import type { Placement } from "../dispatch/placement.ts";
+import type { ColumnCheck } from "../prepared/column_check.ts";
+import type { Descriptions } from "../prepared/descriptions.ts";
 import type { SessionCore } from "../session_core.ts";
-import type { TransactionBlock } from "../transactions/transaction_block.ts";
-import type { Extended } from "./extended.ts";
+import type { ClientParses } from "./client_parses.ts";
+import type { InternalRequests } from "./internal_requests.ts";
 import type { Segment } from "./segment.ts";
 import type { UnknownNamesContext } from "./unknown_names.ts";
-import { sendUnknown, sendUnknownTo } from "./unknown_names.ts";
+import { prepareSqlStatement, sendUnknown, sendUnknownTo } from "./unknown_names.ts";
 
 type ClientDescribesContext = Pick<
   SessionCore,
@@ -22,14 +27,19 @@ type ClientDescribesContext = Pick<
   UnknownNamesContext & {
     readonly nodes: SessionNodes;
     readonly block: TransactionBlock;
+    readonly acquisition: Acquisition;
     readonly placement: Placement;
     readonly segment: Segment;
+    readonly parses: ClientParses;
+    readonly descriptions: Descriptions;
+    readonly columnCheck: ColumnCheck;
+    readonly internalRequests: InternalRequests;
   };
 
 /** Returns false when the message must wait. */
 export function handleDescribe(
   session: ClientDescribesContext,
-  extended: Extended,
+
   bytes: Uint8Array,
   at: number,
   end: number,
@@ -38,7 +48,7 @@ export function handleDescribe(
   const target = names.named(bytes, at, end);
   if (target === undefined) return session.protocolViolation(invalidString);
   const earlier = session.responses.size;
-  const isDone = describe(session, extended, target, bytes, at, end);
+  const isDone = describe(session, target, bytes, at, end);
   if (target.kind === "P") return isDone;
   // PostgreSQL sends ParameterDescription before it revalidates the statement.
   for (const pending of session.responses.errorOnlyFrom(earlier))
@@ -48,27 +58,27 @@ export function handleDescribe(
 
 function describe(
   session: ClientDescribesContext,
-  extended: Extended,
+
   { statement, portal, name, kind }: Named,
   bytes: Uint8Array,
   at: number,
   end: number,
 ): boolean {
   const { block, names, nodes, placement, responses, segment } = session;
-  const { descriptions, parses, locations } = extended;
-  if (names.isInternal(kind, name)) return extended.internalRequests.message(bytes, at, end);
+  const { acquisition, descriptions, locations, parses } = session;
+  if (names.isInternal(kind, name)) return session.internalRequests.message(bytes, at, end);
   if (statement !== undefined) {
     if (parses.isUnconfirmed(statement)) return session.waitDrained();
     const link = placement.forDescribe(statement);
     if (link === "wait") return session.waitDrained();
     const cached = statement.on.includes(link) ? undefined : descriptions.of(statement);
-    if (cached !== undefined) return extended.internalRequests.reply(cached);
-    if (block.error !== undefined) return extended.internalRequests.reject(block.error);
+    if (cached !== undefined) return respond(session, cached);
+    if (block.error !== undefined) return session.rejections.message(block.error);
     const target = { link, reason: statement.why, use: "none" } as const;
     if (
       link !== block.link &&
       session.transaction.isOpen &&
-      !block.enter(target, undefined, "nothing")
+      !acquisition.acquire(target, undefined, "nothing")
     )
       return session.waitDrained();
     // An EXECUTE has the columns of its statement, and none on a node that lacks it.
@@ -78,34 +88,35 @@ function describe(
       !locations.prepareUsed(analysis, sql, "extended", link)
     )
       return session.waitDrained();
-    return send(session, extended, statement, link, bytes, at, end);
+    return send(session, statement, link, bytes, at, end);
   }
-  if (block.error !== undefined) return extended.internalRequests.reject(block.error);
-  if (kind === "S") return describeBySql(session, extended, name, at, end);
+  if (block.error !== undefined) return session.rejections.message(block.error);
+  if (kind === "S") return describeBySql(session, name, at, end);
   if (portal === undefined || portal.isOpen === "no")
     return sendUnknown(session, "Describe", kind, name, at, end);
-  if (portal.isLocal) return extended.internalRequests.reply(noData);
+  if (portal.isLocal) return respond(session, noData);
   // The Bind of an earlier segment may fail, and the node may still have an older portal of this name.
   const isUnconfirmed = !portal.isComplete && portal.segment !== segment.number;
   if (isUnconfirmed && !responses.empty) return session.waitDrained();
-  return send(session, extended, portal, nodes.aliveOf(portal.links), bytes, at, end);
+  return send(session, portal, nodes.aliveOf(portal.links), bytes, at, end);
 }
 
 /** No Parse has made a statement of this name, but SQL's PREPARE may have. */
 function describeBySql(
   session: ClientDescribesContext,
-  extended: Extended,
+
   name: string,
   at: number,
   end: number,
 ): boolean {
   const { block, names } = session;
-  const { locations } = extended;
+  const { locations } = session;
   if (!session.responses.empty && names.mayBeReopened(name)) return session.waitDrained();
   if (locations.isOnNoNode(name)) {
     const cached = names.statements.bySql(name)?.descriptionWithoutColumns;
-    if (cached !== undefined) return extended.internalRequests.reply(cached);
-    if (!locations.prepareForBind(name)) return locations.waitToPrepare();
+    if (cached !== undefined) return respond(session, cached);
+    const isHandled = prepareSqlStatement(session, name);
+    if (isHandled !== undefined) return isHandled;
   }
   const link = locations.preparedBySql(name);
   if (link === undefined) return sendUnknown(session, "Describe", "S", name, at, end);
@@ -114,14 +125,14 @@ function describeBySql(
   // This node may be outside the aborted transaction, in which PostgreSQL rejects a Describe of a
   // statement that returns rows. Only such statements are prepared on standbys.
   if (session.transaction.rejectsStatements && link.status === IDLE)
-    return extended.internalRequests.reject(transactionFailed);
+    return session.rejections.message(transactionFailed);
   const use = link === block.link ? "none" : "alone";
   return sendUnknownTo(session, { link, reason: "prepared_statement", use }, "Describe", at, end);
 }
 
 function send(
   session: ClientDescribesContext,
-  extended: Extended,
+
   subject: Prepared | Portal,
   link: NodeLink,
   bytes: Uint8Array,
@@ -129,7 +140,7 @@ function send(
   end: number,
 ): boolean {
   const { nodes, observer, out, responses } = session;
-  const { locations } = extended;
+  const { locations } = session;
   const isPortal = subject instanceof Portal;
   const statement = isPortal ? subject.statement : subject;
   const { analysis, name, shared } = statement;
@@ -140,7 +151,9 @@ function send(
   if (changed !== undefined) return locations.rejectChanged(changed, isPortal ? undefined : name);
   if (!nodes.mayFollow(link, analysis)) return session.waitDrained();
   // The node with the statement may be gone.
-  const rejected = isPortal ? undefined : extended.columns.prepareOrReject(statement, link, true);
+  const rejected = isPortal
+    ? undefined
+    : session.columnCheck.prepareOrReject(statement, link, true);
   if (rejected !== undefined) return rejected;
   link.joinSegment();
   observer?.toNode(link.id, "D message");
@@ -148,7 +161,7 @@ function send(
 
   // Not cached for the unnamed statement, which is rarely reused after a Sync.
   if (name !== "" && (isPortal ? statement.columns : statement.description) === undefined)
-    pending.collect = extended.columns.collector(statement, link, isPortal);
+    pending.collect = session.columnCheck.collector(statement, link, isPortal);
   if (isPortal || shared === undefined) out.forward(link, at, end);
   else out.substitute(link, renamed(bytes.subarray(at, end), 6, shared.name), end);
   return true;

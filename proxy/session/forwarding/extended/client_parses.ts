@@ -6,11 +6,12 @@
 import { isAdminStatement } from "../../../../core/reports/show/multi_statement.ts";
 import type { StatementAnalysis } from "../../../../core/sql/analysis/analyze.ts";
 import { FRONTEND } from "../../../../core/wire/codes.ts";
+import type { Target } from "../../../transaction/block_use.ts";
+import type { TransactionBlock } from "../../../transaction/transaction_block.ts";
 import {
   hasPlan,
   isFetch,
   looksStateless,
-  mayPrepare,
   mayUseNames,
   resolvesAtExecute,
 } from "../../protocol/effects.ts";
@@ -18,15 +19,17 @@ import { cstringEnd, invalidString, text } from "../../protocol/messages.ts";
 import { retainMessage } from "../../protocol/partial_frame.ts";
 import type { NodeLink } from "../../protocol/pending_response.ts";
 import { isStatementAt } from "../../protocol/statement_request.ts";
+import type { StatementText } from "../../protocol/statement_text.ts";
 import { endsTransaction, isAllowedWhenAborted } from "../../protocol/transaction_ends.ts";
 import { mayChangeColumns } from "../../statements/columns.ts";
 import { alreadyPrepared } from "../../statements/internal_statements.ts";
 import { isBoundAsText } from "../../statements/parameters.ts";
-import type { StatementText } from "../../statements/peek_statement.ts";
 import type { StatementEntry } from "../../statements/statement_table.ts";
 import { Prepared } from "../../statements/statements.ts";
+import type { Acquisition } from "../acquire/acquisition.ts";
 import type { SessionNodes } from "../dispatch/nodes.ts";
 import type { Placement } from "../dispatch/placement.ts";
+import type { Rejections } from "../dispatch/rejections.ts";
 import type { StreamedMessage } from "../dispatch/streamed_message.ts";
 import type { RecentParses } from "../fast_path/recent_parses.ts";
 import type { StatelessInput } from "../fast_path/stateless_request.ts";
@@ -36,8 +39,6 @@ import type { Repreparer } from "../prepared/repreparer.ts";
 import type { ReservedNames } from "../prepared/reserved_names.ts";
 import type { StatementLocations } from "../prepared/statement_locations.ts";
 import type { SessionCore } from "../session_core.ts";
-import type { Target } from "../transactions/block_use.ts";
-import type { TransactionBlock } from "../transactions/transaction_block.ts";
 import type { InternalRequests } from "./internal_requests.ts";
 import type { Segment } from "./segment.ts";
 
@@ -57,46 +58,30 @@ export type ClientParsesContext = Pick<
   readonly streaming: StreamedMessage;
   readonly nodes: SessionNodes;
   readonly block: TransactionBlock;
+  readonly acquisition: Acquisition;
   readonly placement: Placement;
   readonly recentParses: RecentParses;
   readonly segment: Segment;
-};
-
-interface ExtendedDeps {
   readonly descriptions: Descriptions;
-
   readonly locations: StatementLocations;
   readonly reserved: ReservedNames;
-
   readonly repreparer: Repreparer;
+  readonly rejections: Rejections;
   readonly internalRequests: InternalRequests;
-}
+};
 
 export class ClientParses {
   readonly #session: ClientParsesContext;
-  readonly #extended: ExtendedDeps;
-  /** Whether SQL that is running may define names of prepared statements. */
-  #mayDefineNames = false;
 
-  constructor(session: ClientParsesContext, extended: ExtendedDeps) {
+  constructor(session: ClientParsesContext) {
     this.#session = session;
-    this.#extended = extended;
-  }
-
-  onExecute(analysis: StatementAnalysis): void {
-    this.#mayDefineNames ||= mayPrepare(analysis);
-  }
-
-  onDrained(): void {
-    this.#mayDefineNames = false;
   }
 
   /**
    * Whether a pending Parse from an earlier segment may leave the server without this statement.
    */
   isUnconfirmed(statement: Prepared): boolean {
-    const { placement } = this.#session;
-    const { repreparer } = this.#extended;
+    const { placement, repreparer } = this.#session;
     if (this.#nodeReportsFailure(statement)) return false;
     return (
       placement.isUnconfirmed(statement) ||
@@ -111,7 +96,7 @@ export class ClientParses {
   #nodeReportsFailure({ name, state, shared, previous, analysis, on }: Prepared): boolean {
     if (state !== "sent" || name === "" || shared !== undefined || previous !== undefined)
       return false;
-    if (this.#mayDefineNames || this.#session.names.isClosing(name)) return false;
+    if (this.#session.locations.mayDefineNames || this.#session.names.isClosing(name)) return false;
     const { kind } = analysis.statement;
     const isOrdinary = kind === "select" || kind === "write";
     return isOrdinary && on.every((link) => this.#session.responses.isOnlyPendingOn(link));
@@ -126,8 +111,8 @@ export class ClientParses {
     stateless: StatelessInput | undefined,
   ): boolean {
     const session = this.#session;
-    const { block, names, placement, recentParses, responses } = session;
-    const { descriptions, locations, repreparer, reserved } = this.#extended;
+    const { names, placement, recentParses, responses } = session;
+    const { acquisition, descriptions, locations, repreparer, reserved } = session;
     const nameEnd = cstringEnd(bytes, at + 5, end);
     const sqlEnd = isComplete ? cstringEnd(bytes, nameEnd + 1, end) : end - 1;
     if (nameEnd < 0 || sqlEnd < 0) return session.protocolViolation(invalidString);
@@ -136,9 +121,9 @@ export class ClientParses {
     const { analysis, sql } = parsed;
     const isInternal =
       isAdminStatement(analysis) || names.deallocatedInternal(analysis) !== undefined;
-    if (isInternal) return this.#extended.internalRequests.parse(name, analysis, sql);
+    if (isInternal) return session.internalRequests.parse(name, analysis, sql);
     if (name !== "" && names.isInternal("S", name))
-      return this.#extended.internalRequests.reject(alreadyPrepared(name));
+      return session.rejections.message(alreadyPrepared(name));
     if (session.ports.leases?.beforeStatement(analysis, sql, isAutocommit(stateless)) === "wait")
       return session.waitDrained();
     const existing = names.statements.parsedNamed(name);
@@ -155,7 +140,7 @@ export class ClientParses {
     // that has the name, and could not prepare it now.
     const isParsed = isAllowedWhenAborted(analysis) || analysis.statement.kind === "empty";
     if (hasFailed && isParsed && !analysis.multiStatement && names.statements.isTaken(name))
-      return this.#extended.internalRequests.reject(alreadyPrepared(name));
+      return session.rejections.message(alreadyPrepared(name));
     // Do not repeat the SQL PREPARE, which could fail for unrelated reasons.
     const mustReserve = !failed && existing === undefined && locations.isOnNoNode(name);
     if (mustReserve && !session.responses.empty) return session.waitDrained();
@@ -178,11 +163,11 @@ export class ClientParses {
     // The next Bind would run the empty placeholder statement, since there is no Parse to replace
     // it with.
     if (isTaken && existing.hasNoParse && !existing.isOn(link))
-      return this.#extended.internalRequests.reject(alreadyPrepared(name));
+      return session.rejections.message(alreadyPrepared(name));
     if (responses.pipeline && isStatementAt(bytes, at))
       responses.pipeline.onCompleteStatement(analysis);
     const usesNames = !holder && !resolvesAtExecute(analysis) && mayUseNames(analysis, sql);
-    if (!block.enter(target, parsed, usesNames ? "nothing" : "segment"))
+    if (!acquisition.acquire(target, parsed, usesNames ? "nothing" : "segment"))
       return this.#wait(analysis);
     if (usesNames && !locations.prepareUsed(analysis, sql, "extended", link))
       return session.waitDrained();
@@ -201,7 +186,7 @@ export class ClientParses {
     }
 
     // SQL may have defined this name, or the statement may use it when it is executed.
-    const keepsName = bySql !== undefined || this.#mayDefineNames || mayUseNames(analysis, sql);
+    const keepsName = bySql !== undefined || locations.mayDefineNames || mayUseNames(analysis, sql);
     const sharing =
       isComplete && !keepsName ? this.#share(name, analysis, link, bytes, at, end) : undefined;
     const statement = new Prepared({
@@ -224,7 +209,7 @@ export class ClientParses {
     const mayRepeat = analysis.isStateless || looksStateless(analysis);
     if (name === "" && isComplete && sharing === undefined && mayRepeat)
       recentParses.add(statement);
-    if (!this.#mayDefineNames && !names.mayReopen) descriptions.onParse(statement);
+    if (!locations.mayDefineNames && !names.mayReopen) descriptions.onParse(statement);
     names.parse(statement);
     const { shared } = statement;
     if (shared !== undefined && sharing?.isGuarded) repreparer.expectClose(link, shared, statement);

@@ -7,46 +7,41 @@ import type { StatementAnalysis } from "../../../../core/sql/analysis/analyze.ts
 import { frameOf } from "../../../../core/wire/frame.ts";
 import type { InternalResponses } from "../../handler/internal_responses.ts";
 import { parseComplete } from "../../protocol/messages.ts";
-import type { SignalPortal } from "../../statements/signal_messages.ts";
-import type { InternalQueries } from "../internal_queries/internal_queries.ts";
+import { respond } from "../admit/local_response.ts";
+import type { Rejections } from "../dispatch/rejections.ts";
+import type { LookupsContext } from "../route/lookups.ts";
+import { resolveRoute } from "../route/lookups.ts";
 import type { SessionCore } from "../session_core.ts";
-import type { Segment } from "./segment.ts";
+import type { SignalCalls } from "../simple/signal_calls.ts";
 
 export type InternalRequestsContext = Pick<
   SessionCore,
   "responses" | "transaction" | "waitDrained" | "protocolViolation"
-> & {
-  readonly internalQueries: InternalQueries;
-  readonly segment: Segment;
-};
-
-interface ExtendedDeps {
-  readonly internal: InternalResponses;
-
-  readonly signals: { execute(portal: SignalPortal, rowsMax: number): boolean };
-}
+> &
+  LookupsContext & {
+    readonly internalResponses: InternalResponses;
+    readonly rejections: Rejections;
+    readonly signals: SignalCalls;
+  };
 
 export class InternalRequests {
   readonly #session: InternalRequestsContext;
-  readonly #extended: ExtendedDeps;
 
-  constructor(session: InternalRequestsContext, extended: ExtendedDeps) {
+  constructor(session: InternalRequestsContext) {
     this.#session = session;
-    this.#extended = extended;
   }
 
   parse(name: string, analysis: StatementAnalysis, sql: string): boolean {
     const { responses, transaction } = this.#session;
     if (!responses.empty) return this.#session.waitDrained();
-    const error = this.#extended.internal.parse(
+    const error = this.#session.internalResponses.parse(
       name,
       sql,
       analysis,
       transaction.reportedStatus === "E",
     );
-    if (error !== undefined) return this.reject(error);
-    this.#send(parseComplete);
-    return true;
+    if (error !== undefined) return this.#session.rejections.message(error);
+    return respond(this.#session, parseComplete);
   }
 
   /** Handles a Bind, Describe, Execute or Close of such a statement or portal. */
@@ -54,42 +49,21 @@ export class InternalRequests {
     const session = this.#session;
     const { responses, transaction } = session;
     if (!responses.empty) return session.waitDrained();
-    const reply = this.#extended.internal.response(
+    const reply = this.#session.internalResponses.response(
       frameOf(bytes.slice(at, end)),
       transaction.reportedStatus === "E",
     );
     switch (reply.kind) {
       case "lookup":
-        return session.internalQueries.resolveRoute(reply, "extended", false);
+        return resolveRoute(session, reply, "extended", false);
       case "signal":
-        return this.#extended.signals.execute(reply.portal, reply.rowsMax);
+        return session.signals.execute(reply.portal, reply.rowsMax);
       case "error":
-        return this.reject(reply.response);
+        return this.#session.rejections.message(reply.response);
       case "broken":
         return session.protocolViolation(reply.why);
       case "done":
-        this.#send(reply.bytes);
-        return true;
+        return respond(session, reply.bytes);
     }
-  }
-
-  /** Sends a partial response to the client. */
-  #send(bytes: Uint8Array): void {
-    const { responses } = this.#session;
-    responses.isMidRequest = true;
-    responses.toClient(bytes);
-  }
-
-  /** Responds to a Describe or Close that needs no server. */
-  reply(response: Uint8Array): boolean {
-    if (!this.#session.responses.empty) return this.#session.waitDrained();
-    this.#send(response);
-    return true;
-  }
-
-  /** Responds with this error and rolls back the segment. */
-  reject(error: Uint8Array): boolean {
-    if (!this.#session.responses.empty) return this.#session.waitDrained();
-    return this.#session.segment.reject(error);
   }
 }

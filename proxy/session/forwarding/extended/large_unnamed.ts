@@ -8,6 +8,7 @@ import { FRONTEND } from "../../../../core/wire/codes.ts";
 import { countDiscarded } from "../../../transport/garbage.ts";
 import type { ClientStream } from "../../handler/client_stream.ts";
 import { runIsolated } from "../../handler/guarded.ts";
+import type { RequestHandler } from "../../handler/request_handler.ts";
 import type { RetainedStatement, UnnamedBudget } from "../../handler/unnamed_budget.ts";
 import { cstringEnd, LARGE_MESSAGE_SIZE } from "../../protocol/messages.ts";
 import { endOfFrame } from "../../protocol/server_frames.ts";
@@ -22,9 +23,7 @@ const BOUND_GRACE_MS = 500;
 type OwningSession = Pick<SessionCore, "ports" | "responses" | "router" | "ended"> & {
   readonly stream: ClientStream;
   readonly segment: Segment;
-  readonly inTransaction: boolean;
-  catchUp(): void;
-  clearRequestCache(): void;
+  readonly handler: Pick<RequestHandler, "inTransaction" | "catchUp" | "clearRequestCache">;
 };
 
 export class LargeUnnamed implements RetainedStatement {
@@ -82,16 +81,17 @@ export class LargeUnnamed implements RetainedStatement {
     const { stream } = session;
     const isReplaced = replacesUnnamed(stream.waiting);
     if (stream.isReading || !(isReplaced || (isExpired && !stream.hasUnhandled))) return false;
-    runIsolated(session.ports, () => session.catchUp());
+    runIsolated(session.ports, () => session.handler.catchUp());
     const size = this.#size;
     if (size === 0) return true;
-    if (!session.responses.empty || session.segment.isOpen || session.inTransaction) return false;
+    if (!session.responses.empty || session.segment.isOpen || session.handler.inTransaction)
+      return false;
     // The fast path releases connections without `delaysRelease`.
     if (this.#wasUsed && !isReplaced) {
       this.#renew();
       return false;
     }
-    session.clearRequestCache();
+    session.handler.clearRequestCache();
     session.router.statements.delete("");
     countDiscarded(2 * size); // the message and the text
     return true;

@@ -1,10 +1,10 @@
 /** The client's Sync and Flush: chooses the node that gets them. */
 
+import type { TransactionBlock } from "../../../transaction/transaction_block.ts";
 import type { Executions } from "../dispatch/executions.ts";
 import type { SessionNodes } from "../dispatch/nodes.ts";
 import type { SessionCore } from "../session_core.ts";
 import type { CopyIn } from "../simple/copy_in.ts";
-import type { TransactionBlock } from "../transactions/transaction_block.ts";
 import type { Segment } from "./segment.ts";
 
 type SyncContext = Pick<

@@ -4,19 +4,31 @@
  */
 
 import type { NameTarget } from "../../../../core/wire/frontend.ts";
+import type { Target } from "../../../transaction/block_use.ts";
 import { closeOf } from "../../protocol/internal_messages.ts";
+import { transactionFailed } from "../../protocol/messages.ts";
 import { UNKNOWN } from "../../statements/statements.ts";
+import type { Acquisition } from "../acquire/acquisition.ts";
 import type { Placement } from "../dispatch/placement.ts";
+import type { Rejections } from "../dispatch/rejections.ts";
+import type { StatementLocations } from "../prepared/statement_locations.ts";
 import type { SessionCore } from "../session_core.ts";
-import type { Target } from "../transactions/block_use.ts";
-import type { TransactionBlock } from "../transactions/transaction_block.ts";
 import type { Segment } from "./segment.ts";
 
 export type UnknownNamesContext = Pick<
   SessionCore,
-  "ports" | "responses" | "out" | "observer" | "cache" | "waitDrained"
+  | "ports"
+  | "responses"
+  | "out"
+  | "observer"
+  | "cache"
+  | "transaction"
+  | "primaryLink"
+  | "waitDrained"
 > & {
-  readonly block: TransactionBlock;
+  readonly locations: StatementLocations;
+  readonly rejections: Rejections;
+  readonly acquisition: Acquisition;
   readonly placement: Placement;
   readonly segment: Segment;
 };
@@ -61,9 +73,9 @@ export function sendUnknownTo(
   end: number,
   close?: Uint8Array,
 ): boolean {
-  const { block, observer, out, responses } = session;
+  const { acquisition, observer, out, responses } = session;
   const { link } = target;
-  if (!block.enter(target, undefined, "nothing")) return session.waitDrained();
+  if (!acquisition.acquire(target, undefined, "nothing")) return session.waitDrained();
   link.joinSegment();
   if (close !== undefined) {
     responses.expectInternal("Close", link);
@@ -73,4 +85,23 @@ export function sendUnknownTo(
   responses.expect(kind, link, kind === "Execute" ? UNKNOWN : undefined);
   out.forward(link, at, end);
   return true;
+}
+
+/**
+ * Gives the primary a statement of SQL's PREPARE that a Bind or Describe names. Returns undefined if the
+ * message may follow, true if it was rejected, and false if it must wait.
+ */
+export function prepareSqlStatement(
+  session: UnknownNamesContext,
+  name: string,
+): boolean | undefined {
+  const { acquisition, locations, placement, rejections, responses, transaction } = session;
+  if (!locations.lacksSqlStatement(session.primaryLink, name)) return undefined;
+  if (!responses.empty) return session.waitDrained();
+  if (transaction.failed) return rejections.failSegment(transactionFailed);
+  const target = placement.anyTarget;
+  const isReady =
+    acquisition.acquire(target, undefined, "nothing") &&
+    locations.prepareForBind(target.link, name);
+  return isReady ? undefined : session.waitDrained();
 }

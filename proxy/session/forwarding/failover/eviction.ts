@@ -8,7 +8,7 @@ import { isReplayable } from "../../../routing/local_settings.ts";
 import { looksStateless } from "../../protocol/effects.ts";
 import type { NodeLink } from "../../protocol/pending_response.ts";
 import { isCancelRequest } from "../../protocol/server_frames.ts";
-import type { InternalQueries } from "../internal_queries/internal_queries.ts";
+import type { InternalWait } from "../responses/internal_wait.ts";
 import { analysisOfPending } from "../responses/pending_statements.ts";
 import type { SessionCore } from "../session_core.ts";
 import type { ReadRetryContext } from "./read_retry.ts";
@@ -19,7 +19,7 @@ type EvictionContext = Pick<
   "ports" | "router" | "responses" | "resume" | "ended" | "stateLevel"
 > &
   ReadRetryContext & {
-    readonly internalQueries: InternalQueries;
+    readonly internalWait: InternalWait;
   };
 
 export class Eviction {
@@ -82,17 +82,17 @@ export class Eviction {
     if (link !== this.#link || !isCancelRequest(error)) return false;
     this.#link = undefined;
     this.#isEvicted = retryAfterError(this.#session, link);
-    if (this.#isEvicted) this.#session.internalQueries.onAwaited();
+    if (this.#isEvicted) this.#session.internalWait.begin();
     return this.#isEvicted;
   }
 
   /** The client's own cancel request must fail its statement. */
   onClientCancel(): void {
-    const { internalQueries, responses, stream } = this.#session;
+    const { internalWait, responses, stream } = this.#session;
     this.#link = undefined;
     // Until the lock check ends, the statement is neither on a server nor in the pool's queue.
     if (this.blocksClient && responses.empty && stream.waitingType !== undefined)
-      internalQueries.onAwaited();
+      internalWait.begin();
   }
 
   onDrained(): void {

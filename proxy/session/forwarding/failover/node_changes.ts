@@ -1,11 +1,12 @@
 /** Moves a session to another primary or to a new connection. The old one must have no transaction. */
 
 import type { NodeId } from "../../../../core/base/state.ts";
+import type { TransactionBlock } from "../../../transaction/transaction_block.ts";
 import type { ByteSink, NodeLink } from "../../protocol/pending_response.ts";
 import type { SessionNodes } from "../dispatch/nodes.ts";
 import type { SessionCore } from "../session_core.ts";
 import type { NodeSettings } from "../settings/node_settings.ts";
-import type { TransactionBlock } from "../transactions/transaction_block.ts";
+import type { ConnectionLosses } from "./connection_losses.ts";
 
 export type NodeChangesContext = Pick<
   SessionCore,
@@ -17,9 +18,9 @@ export type NodeChangesContext = Pick<
   | "primaryLink"
   | "ended"
   | "stateLevel"
-  | "nodeLost"
 > & {
   readonly nodes: SessionNodes;
+  readonly losses: ConnectionLosses;
   readonly block: TransactionBlock;
   readonly settings: NodeSettings;
 };
@@ -34,15 +35,15 @@ export function followPrimary(session: NodeChangesContext): void {
   const link = responses.links[primary];
   const mismatch = link?.lost === false ? settingsMismatch(session, link) : undefined;
   if (link !== undefined && mismatch !== undefined) {
-    if (link !== from) session.nodeLost(from, newPrimaryReason(primary));
+    if (link !== from) session.losses.lost(from, newPrimaryReason(primary));
     link.awaitsFunctionCheck = mismatch === "function_calls";
-    session.nodeLost(link, mismatchReasons[mismatch]);
+    session.losses.lost(link, mismatchReasons[mismatch]);
     return;
   }
   if (primary === from.id || session.nodes.awaitsInspection) return;
   // Terminate the session if it would lose state such as a temporary table.
   if (link === undefined ? mustSwitch(session) : session.stateLevel === "state" && !from.lost) {
-    session.nodeLost(from, newPrimaryReason(primary));
+    session.losses.lost(from, newPrimaryReason(primary));
     return;
   }
   if (link === undefined || link.lost || (from.lost && from.inSegment)) return;

@@ -1,16 +1,18 @@
 /** Closes connections that the session no longer needs, once they have no pending responses. */
 
 import { isLive } from "../../../../core/base/state.ts";
+import type { TransactionBlock } from "../../../transaction/transaction_block.ts";
 import { IDLE, type NodeLink } from "../../protocol/pending_response.ts";
 import type { SessionNodes } from "../dispatch/nodes.ts";
 import type { SessionCore } from "../session_core.ts";
-import type { TransactionBlock } from "../transactions/transaction_block.ts";
+import type { ConnectionLosses } from "./connection_losses.ts";
 
 type RetiringNodesContext = Pick<
   SessionCore,
-  "ports" | "router" | "stream" | "responses" | "primaryLink" | "stateLevel" | "nodeLost"
+  "ports" | "router" | "stream" | "responses" | "primaryLink" | "stateLevel"
 > & {
   readonly nodes: SessionNodes;
+  readonly losses: ConnectionLosses;
   readonly block: TransactionBlock;
 };
 
@@ -32,7 +34,7 @@ export class RetiringNodes {
     const mayClose = graceful ? isFree && this.#isDoneWith(link) : isFree || isPrimary;
     // A detach overrides an earlier graceful drain.
     const closesNoLater = (each: Retiring) => each.link === link && (graceful || !each.graceful);
-    if (mayClose) this.#session.nodeLost(link, reason);
+    if (mayClose) this.#session.losses.lost(link, reason);
     else if (!this.#retiring.some(closesNoLater)) this.#retiring.push({ link, reason, graceful });
   }
 
@@ -61,7 +63,7 @@ export class RetiringNodes {
         continue;
       }
       if (link === session.primaryLink || link === session.block.link) {
-        session.nodeLost(link, reason);
+        session.losses.lost(link, reason);
         continue;
       }
       session.responses.drop(link);

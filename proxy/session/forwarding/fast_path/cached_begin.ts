@@ -2,13 +2,13 @@
 
 import type { StatementAnalysis } from "../../../../core/sql/analysis/analyze.ts";
 import { areEqual } from "../../../../core/wire/compare.ts";
+import { runMessages } from "../../../transaction/block_log.ts";
+import { isDeclarable } from "../../../transaction/transaction_block.ts";
 import { beginComplete } from "../../protocol/effects.ts";
-import { parseOf, runMessagesOf } from "../../protocol/internal_messages.ts";
 import { bindComplete, noData, parseComplete, readyWith, text } from "../../protocol/messages.ts";
 import { IN_TRANSACTION } from "../../protocol/pending_response.ts";
 import type { StatementRequest } from "../../protocol/statement_request.ts";
 import { hasNoValues } from "../transactions/request_shape.ts";
-import { isDeclarable } from "../transactions/transaction_block.ts";
 
 /** Common to all requests of one pattern. */
 type RequestInfo = {
@@ -18,8 +18,6 @@ type RequestInfo = {
   /** Empty for a Query. */
   readonly sql: string;
 };
-
-const runUnnamed = Buffer.concat(runMessagesOf(""));
 
 export class CachedBegin {
   readonly #request: Uint8Array;
@@ -40,7 +38,7 @@ export class CachedBegin {
       beginComplete(analysis),
       readyWith(IN_TRANSACTION),
     ]);
-    this.replay = Buffer.concat([parseOf("", this.sql), runUnnamed]);
+    this.replay = runMessages(this.sql);
   }
 
   /** Requests of one pattern may differ in their comments, and in the values of their Bind. */

@@ -72,6 +72,4 @@ export interface FastPathHost {
   expect(route: FastPathRoute): void;
   /** Like `expect`, for a request pipelined after the BEGIN of `begin`. */
   expectAfterBegin(begin: FastPathRoute, route: FastPathRoute): void;
-  /** Delivers the part of those responses already received. */
-  receive(link: NodeLink, response: Uint8Array): void;
 }

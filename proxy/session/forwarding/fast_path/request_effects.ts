@@ -1,18 +1,17 @@
 /** Records the effects and pending responses of a fast-path request, as the general path would have. */
 
-import type { StatementAnalysis } from "../../../../core/sql/analysis/statement_analysis.ts";
+import type { TransactionBlock } from "../../../transaction/transaction_block.ts";
 import { hasPlan } from "../../protocol/effects.ts";
-import type { NodeLink } from "../../protocol/pending_response.ts";
 import { endsTransaction } from "../../protocol/transaction_ends.ts";
 import { Portal } from "../../statements/statements.ts";
 import type { SessionNodes } from "../dispatch/nodes.ts";
+import type { ResponseEffects } from "../responses/response_effects.ts";
 import type { SessionCore } from "../session_core.ts";
-import type { TransactionBlock } from "../transactions/transaction_block.ts";
 import type { StatementBatch } from "./fast_path_cache.ts";
 import type { StatelessRequest } from "./stateless_request.ts";
 
 export type RequestEffectsContext = Pick<SessionCore, "router" | "responses" | "names"> & {
-  readonly effects: { onStatelessSuccess(analysis: StatementAnalysis, link: NodeLink): void };
+  readonly effects: ResponseEffects;
   readonly nodes: SessionNodes;
   readonly block: TransactionBlock;
 };

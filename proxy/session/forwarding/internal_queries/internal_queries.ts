@@ -4,12 +4,8 @@
  */
 
 import { emptySet, writableSet } from "../../../../core/base/shared_empty.ts";
-import type { NodeId } from "../../../../core/base/state.ts";
 import type { LookupQuery } from "../../../catalog/lookups/session_catalog.ts";
-import { isModelLookup } from "../../../catalog/lookups/session_model.ts";
-import type { CatalogLookup } from "../../../routing/catalog_lookups.ts";
 import type { Protocol } from "../../../routing/route.ts";
-import type { LookupRoute } from "../../../routing/routes.ts";
 import {
   closeInternal,
   flushMessage,
@@ -17,14 +13,13 @@ import {
   runKinds,
   syncMessage,
 } from "../../protocol/internal_messages.ts";
-import { FAILED, type NodeLink, type PendingResponse } from "../../protocol/pending_response.ts";
+import type { NodeLink, PendingResponse } from "../../protocol/pending_response.ts";
 import { fieldOf } from "../../protocol/server_frames.ts";
-import type { SessionRouter } from "../../router/router.ts";
 import type { SessionNodes } from "../dispatch/nodes.ts";
 import type { Segment } from "../extended/segment.ts";
+import type { InternalWait } from "../responses/internal_wait.ts";
 import { AWAITED, type QueryMarker } from "../responses/subjects.ts";
 import type { SessionCore } from "../session_core.ts";
-import type { TransactionBlock } from "../transactions/transaction_block.ts";
 import type { QueryRecoveryContext } from "./query_recovery.ts";
 import {
   QueryRecovery,
@@ -40,7 +35,7 @@ export type InternalQueriesContext = Pick<
 > &
   QueryRecoveryContext & {
     readonly nodes: SessionNodes;
-    readonly block: TransactionBlock;
+    readonly internalWait: InternalWait;
     readonly segment: Segment;
   };
 
@@ -62,87 +57,11 @@ export class InternalQueries {
   readonly #session: InternalQueriesContext;
   /** Nodes where a failed internal statement may still be prepared. */
   #leftovers: Set<NodeLink> = emptySet;
-  /**
-   * Whether a client message is waiting for an internal query. `cancelled`: a cancel request
-   * arrived meanwhile.
-   */
-  #state: "none" | "running" | "cancelled" = "none";
   /** How to handle an error of the pending query. */
   #onError: { readonly method: RecoveryMethod; readonly fallback: () => void } | undefined;
 
   constructor(session: InternalQueriesContext) {
     this.#session = session;
-  }
-
-  /**
-   * Runs catalog lookups on the session's connection, which sees uncommitted objects. The statement
-   * always waits, and is retried after the response.
-   */
-  catalog(lookups: readonly CatalogLookup[], protocol: Protocol, mayTakeSnapshot: boolean): false {
-    const { primaryLink, router } = this.#session;
-    if (lookups.every(isModelLookup))
-      return this.#lookup(this.#modelLink(lookups), lookups, protocol, true);
-    const isolation = lookups.filter(({ kind }) => kind === "isolation");
-    const { link = this.#isolationLink } = this.#session.block;
-    if (isolation.length > 0 && (link !== primaryLink || router.requests?.defersPrimary))
-      return this.#lookup(link, isolation, protocol, false);
-    // A client without a connection to the primary has no temporary objects there.
-    const reader = router.requests?.defersPrimary && !mayTakeStaleSnapshot(router) && this.#reader;
-    return this.#lookup(
-      reader || primaryLink,
-      lookups,
-      protocol,
-      mayTakeSnapshot || this.#session.block.link !== primaryLink,
-    );
-  }
-
-  get #reader(): NodeLink | undefined {
-    const { responses, router } = this.#session;
-    return responses.links[router.loadBalanceNode ?? -1];
-  }
-
-  /** A standby may lack the client's defaults. Otherwise the node that will get the read saves a connection. */
-  get #isolationLink(): NodeLink {
-    const { ports, primaryLink, router } = this.#session;
-    const hasOwn = router.session.mayHaveDefaults || ports.leases?.state.setsIsolation === true;
-    const reader = !hasOwn && router.requests?.defersPrimary && this.#reader;
-    return reader || primaryLink;
-  }
-
-  #lookup(
-    link: NodeLink,
-    lookups: readonly CatalogLookup[],
-    protocol: Protocol,
-    mayTakeSnapshot: boolean,
-  ): false {
-    const { router } = this.#session;
-    if (!this.#isFree(link)) return this.#session.waitDrained();
-    // The isolation level has no safe default, and reading it needs no privilege or lock.
-    const readsCatalogs = lookups.some(({ kind }) => kind !== "isolation");
-    return this.row(
-      link,
-      router.lookups.queryOf(lookups, link.id, mayTakeSnapshot),
-      protocol,
-      (values) => router.lookups.onResult(lookups, values, link.id),
-      readsCatalogs ? () => router.lookups.suspend() : undefined,
-    );
-  }
-
-  /** Runs the lookups that a routing decision depends on. */
-  resolveRoute(
-    { lookups, freshness }: LookupRoute,
-    protocol: Protocol,
-    mayTakeSnapshot: boolean,
-  ): false {
-    const { router } = this.#session;
-    if (freshness === undefined) return this.catalog(lookups, protocol, mayTakeSnapshot);
-    router.fence?.run(freshness, protocol);
-    return false;
-  }
-
-  /** The client's message waits for other internal messages, so a cancel request must fail it. */
-  onAwaited(): void {
-    if (this.#state === "none") this.#state = "running";
   }
 
   /**
@@ -157,11 +76,11 @@ export class InternalQueries {
     fallback?: () => void,
   ): false {
     const session = this.#session;
-    if (!this.#isFree(link)) return session.waitDrained();
+    if (!this.mayQuery(link)) return session.waitDrained();
     const { before = [], sql, after = [] } = typeof query === "string" ? { sql: query } : query;
     const { waits } = session.ports.recorder;
     waits.begin();
-    this.#state = "running";
+    session.internalWait.restart();
     const rows: Uint8Array[] = [];
     const marker = queryMarker(session, protocol, () => {
       waits.end();
@@ -191,7 +110,12 @@ export class InternalQueries {
   recover(link: NodeLink, error: Uint8Array): boolean {
     const onError = this.#onError;
     this.#onError = undefined;
-    if (onError === undefined || this.#state !== "running" || link.lost || link.hasFailed)
+    if (
+      onError === undefined ||
+      !this.#session.internalWait.isRunning ||
+      link.lost ||
+      link.hasFailed
+    )
       return false;
     // pg_cancel_backend() is meant for the client's statement. Only the text distinguishes it from a timeout.
     if (fieldOf(error, "M")?.endsWith("due to user request")) return false;
@@ -243,33 +167,15 @@ export class InternalQueries {
     return this.#leftovers.size > 0 && this.#leftovers.delete(link);
   }
 
-  /** Returns whether the cancelled message is waiting for an internal query or a retry. */
-  onCancel(): boolean {
-    const { responses, router } = this.#session;
-    const awaitsRetry = router.session.isRetrying && responses.at(0)?.visibility === "nothing";
-    if (this.#state === "running" || awaitsRetry) this.#state = "cancelled";
-    return this.#state === "cancelled";
-  }
-
-  /**
-   * Call when no responses are pending. Returns whether a cancel request missed the internal query
-   * and must fail the waiting message.
-   */
-  takeCancelled(): boolean {
-    const isCancelled = this.#state === "cancelled";
-    this.#state = "none";
-    return isCancelled;
-  }
-
   failed(link: NodeLink, marker: QueryMarker): void {
-    this.#state = "none";
+    this.#session.internalWait.end();
     this.markLeftover(link);
     this.#session.ports.recorder.waits.clear();
     this.#session.cache?.onLookupFailed();
     marker.failed();
   }
 
-  #isFree(link: NodeLink): boolean {
+  mayQuery(link: NodeLink): boolean {
     const session = this.#session;
     return session.responses.empty && session.nodes.mayFollow(link);
   }
@@ -295,23 +201,4 @@ export class InternalQueries {
     for (let i = 0; i < 2; i++) responses.expectInternal("Close", link);
     out.send(link, closeInternal);
   }
-
-  #modelLink(lookups: readonly CatalogLookup[]): NodeLink {
-    const { router, responses, primaryLink } = this.#session;
-    const link = responses.links[modelQueryNode(router, lookups)];
-    return link === undefined || link.skipping || link.status === FAILED ? primaryLink : link;
-  }
-}
-
-/** Whether a lookup on a standby would take the transaction's snapshot before the freshness check. */
-const mayTakeStaleSnapshot = (router: SessionRouter): boolean =>
-  router.fence !== undefined && router.lookups.snapshotIsOld;
-
-/** A mere poll uses the standby on which the session reads, which keeps serving while the primary is down. */
-function modelQueryNode(router: SessionRouter, lookups: readonly CatalogLookup[]): NodeId {
-  if (mayTakeStaleSnapshot(router)) return router.routedPrimary;
-  const { loadBalanceNode, session, modelNode } = router;
-  const isReading = session.status === "I" || (session.block.isMovable && !session.writing);
-  const pollsStandby = isReading && router.replaysWal && router.catalog.model.isOnlyDue(lookups);
-  return pollsStandby && loadBalanceNode !== undefined ? loadBalanceNode : modelNode;
 }

@@ -6,6 +6,7 @@
 import { encodeBackend } from "../../../../core/wire/backend.ts";
 import { BACKEND } from "../../../../core/wire/codes.ts";
 import { backendBodySizeMax, FrameDecoder } from "../../../../core/wire/frame.ts";
+import type { TransactionBlock } from "../../../transaction/transaction_block.ts";
 import {
   closeInternal,
   INTERNAL_NAME,
@@ -21,7 +22,6 @@ import {
 import { isFatal } from "../../protocol/server_frames.ts";
 import type { Segment } from "../extended/segment.ts";
 import type { SessionCore } from "../session_core.ts";
-import type { TransactionBlock } from "../transactions/transaction_block.ts";
 
 export type QueryRecoveryContext = Pick<SessionCore, "transaction"> & {
   readonly block: TransactionBlock;

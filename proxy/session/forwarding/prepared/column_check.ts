@@ -20,6 +20,7 @@ import { parametersByName } from "../../statements/parameters.ts";
 import type { SharedStatement } from "../../statements/shared_statements.ts";
 import type { Prepared } from "../../statements/statements.ts";
 import type { SessionNodes } from "../dispatch/nodes.ts";
+import type { Rejections } from "../dispatch/rejections.ts";
 import type { Segment } from "../extended/segment.ts";
 import type { InternalQueriesContext } from "../internal_queries/internal_queries.ts";
 import { queryMarker } from "../internal_queries/internal_queries.ts";
@@ -43,6 +44,8 @@ export type ColumnCheckContext = Pick<
   SharedCopiesContext & {
     readonly nodes: SessionNodes;
     readonly segment: Segment;
+    readonly rejections: Rejections;
+    readonly repreparer: Repreparer;
   };
 
 /** `same`: the statement is usable on the node. `wait`: retry after the pending responses. */
@@ -65,25 +68,23 @@ export function hasVerifiedCopy(
  * ParameterDescription precedes the error.
  */
 export function rejectChangedColumns(
-  { responses, router, segment, transaction }: ColumnCheckContext,
+  { rejections, responses, router, transaction }: ColumnCheckContext,
   described: string | undefined,
 ): true {
-  if (transaction.rejectsStatements) return segment.reject(transactionFailed);
+  if (transaction.rejectsStatements) return rejections.failSegment(transactionFailed);
   const parameters =
     described === undefined ? undefined : parametersByName(router.statements, described);
   if (parameters !== undefined) responses.toClient(parameters);
-  return segment.reject(columnsChanged);
+  return rejections.failSegment(columnsChanged);
 }
 
 export class ColumnCheck {
   readonly #session: ColumnCheckContext;
-  readonly #repreparer: Repreparer;
   /** The columns reported by the node that just prepared the statement. */
   #found: { readonly statement: Prepared; readonly link: NodeLink; columns: Columns } | undefined;
 
-  constructor(session: ColumnCheckContext, repreparer: Repreparer) {
+  constructor(session: ColumnCheckContext) {
     this.#session = session;
-    this.#repreparer = repreparer;
   }
 
   /** Whether a Describe result has yet to be compared. */
@@ -130,7 +131,7 @@ export class ColumnCheck {
     const isCompared = mayChangeColumns(statement.analysis) && (isKnown || source !== undefined);
     if (!isCompared && !needsSync) {
       link.joinSegment(); // so that the response is flushed even if another node is queried next
-      this.#repreparer.prepareOn(link, statement);
+      this.#session.repreparer.prepareOn(link, statement);
       return "same";
     }
     const session = this.#session;
@@ -188,7 +189,7 @@ export class ColumnCheck {
    */
   #prepare(statement: Prepared, link: NodeLink, isCompared: boolean, needsSync: boolean): void {
     link.joinSegment();
-    this.#repreparer.prepareOn(link, statement);
+    this.#session.repreparer.prepareOn(link, statement);
     if (isCompared) this.#describeNew(statement, link);
     // The node stays part of the segment, so that no other client gets the connection.
     if (needsSync) sendSync(this.#session, link, queryMarker(this.#session, "extended"));

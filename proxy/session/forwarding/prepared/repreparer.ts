@@ -4,7 +4,6 @@
  */
 
 import type { NodeLink, PendingResponse } from "../../protocol/pending_response.ts";
-import type { ClientNames } from "../../statements/client_names.ts";
 import type { SqlStatement } from "../../statements/confirmed_statements.ts";
 import { typedParse, typedParseOfSql } from "../../statements/parameters.ts";
 import type { SharedStatement } from "../../statements/shared_statements.ts";
@@ -20,24 +19,21 @@ import { findUsableCopy } from "./shared_copies.ts";
 
 export type RepreparerContext = Pick<
   SessionCore,
-  "ports" | "router" | "responses" | "out" | "observer"
+  "ports" | "router" | "responses" | "out" | "names" | "observer"
 > &
   SharedCopiesContext & {
     readonly nodes: SessionNodes;
     readonly segment: Segment;
+    readonly reserved: ReservedNames;
   };
 
 export class Repreparer {
   readonly #session: RepreparerContext;
-  readonly #names: ClientNames;
-  readonly #reserved: ReservedNames;
   /** For each shared statement with a pending Parse, the client statement that last sent one. */
   #pendingParses: Map<SharedStatement, Prepared> | undefined;
 
-  constructor(session: RepreparerContext, names: ClientNames, reserved: ReservedNames) {
+  constructor(session: RepreparerContext) {
     this.#session = session;
-    this.#names = names;
-    this.#reserved = reserved;
   }
 
   prepareOn(link: NodeLink, statement: Prepared): void {
@@ -48,7 +44,7 @@ export class Repreparer {
       return;
     }
     session.ports.statements?.recordReparse?.(link, statement.sql, shared);
-    if (shared === undefined) this.#reserved.free(link, statement.name);
+    if (shared === undefined) this.#session.reserved.free(link, statement.name);
     else this.makeRoom(link, shared, statement);
     const message = typedParse(statement, session.router.replaysWal);
     this.#parseOn(link, statement, shared?.messagesOf(message) ?? message, statement);
@@ -62,7 +58,7 @@ export class Repreparer {
       return;
     }
     this.#session.ports.statements?.recordReparse?.(link, statement.sql, undefined);
-    this.#reserved.free(link, statement.name);
+    this.#session.reserved.free(link, statement.name);
     const message = typedParse(statement, this.#session.router.replaysWal);
     const named = new ClientNameParse((hasFailed) => {
       if (hasFailed) statement.removeAlias(link);
@@ -104,7 +100,7 @@ export class Repreparer {
     const { ports } = this.#session;
     for (const evicted of ports.statements?.reprepare(link, shared, statement.usage?.signature) ??
       []) {
-      this.#names.statements.evictShared(link, evicted);
+      this.#session.names.statements.evictShared(link, evicted);
       sendClose(this.#session, link, evicted.name);
     }
     this.expectClose(link, shared, statement);
@@ -137,6 +133,6 @@ export class Repreparer {
     statement.isDescriptionValid ??= isShareable;
     if (outcome !== "failed") return;
     // The Close before the failed Parse also removed the client's other statements with this query.
-    this.#names.statements.evictShared(link, shared, statement);
+    this.#session.names.statements.evictShared(link, shared, statement);
   }
 }

@@ -8,22 +8,18 @@ import type { StatementAnalysis } from "../../../../core/sql/analysis/analyze.ts
 import { stillPrepared } from "../../../../core/sql/analysis/prepare_analysis.ts";
 import { discardsAll } from "../../../../core/sql/syntax/statement.ts";
 import type { Protocol } from "../../../routing/route.ts";
-import { mayUseNames } from "../../protocol/effects.ts";
+import { mayPrepare, mayUseNames } from "../../protocol/effects.ts";
 import { INTERNAL_NAME } from "../../protocol/internal_messages.ts";
-import { transactionFailed } from "../../protocol/messages.ts";
 import { type NodeLink, noLinks, type PendingResponse } from "../../protocol/pending_response.ts";
-import type { ClientNames } from "../../statements/client_names.ts";
 import { namesUsed } from "../../statements/names_used.ts";
 import type { StatementRegistry } from "../../statements/statement_registry.ts";
 import type { Prepared } from "../../statements/statements.ts";
 import type { SessionNodes } from "../dispatch/nodes.ts";
-import type { Placement } from "../dispatch/placement.ts";
 import type { Segment } from "../extended/segment.ts";
 import type { InternalQueries } from "../internal_queries/internal_queries.ts";
 import { sendClose, sendFlushOrSync, sendSync } from "../internal_queries/internal_sends.ts";
 import { AWAITED, BEFORE_QUERY } from "../responses/subjects.ts";
 import type { SessionCore } from "../session_core.ts";
-import type { TransactionBlock } from "../transactions/transaction_block.ts";
 import type { ColumnCheckContext } from "./column_check.ts";
 import { rejectChangedColumns } from "./column_check.ts";
 import type { PreparedColumnsContext } from "./prepared_columns.ts";
@@ -33,24 +29,22 @@ import type { ReservedNames } from "./reserved_names.ts";
 
 export type StatementLocationsContext = Pick<
   SessionCore,
-  "ports" | "router" | "responses" | "transaction" | "primaryLink" | "waitDrained"
+  "ports" | "router" | "responses" | "transaction" | "names" | "primaryLink" | "waitDrained"
 > &
   ColumnCheckContext &
   PreparedColumnsContext & {
     readonly nodes: SessionNodes;
-    readonly block: TransactionBlock;
-    readonly placement: Placement;
+    readonly internalQueries: InternalQueries;
+    readonly repreparer: Repreparer;
+    readonly reserved: ReservedNames;
+
     readonly segment: Segment;
   };
 
 export class StatementLocations {
   readonly #session: StatementLocationsContext;
-  readonly #names: ClientNames;
-  readonly #internalQueries: InternalQueries;
-  readonly #repreparer: Repreparer;
-  readonly #reserved: ReservedNames;
   get #statements(): StatementRegistry {
-    return this.#names.statements;
+    return this.#session.names.statements;
   }
   /** Created lazily, since few sessions use PREPARE. */
   get #columns(): PreparedColumns {
@@ -59,18 +53,21 @@ export class StatementLocations {
   }
   #lazyColumns: PreparedColumns | undefined;
 
-  constructor(
-    session: StatementLocationsContext,
-    names: ClientNames,
-    internalQueries: InternalQueries,
-    repreparer: Repreparer,
-    reserved: ReservedNames,
-  ) {
+  constructor(session: StatementLocationsContext) {
     this.#session = session;
-    this.#names = names;
-    this.#internalQueries = internalQueries;
-    this.#repreparer = repreparer;
-    this.#reserved = reserved;
+  }
+
+  /** Whether SQL that is running may define names of prepared statements. */
+  mayDefineNames = false;
+
+  onExecute(analysis: StatementAnalysis): void {
+    this.mayDefineNames ||= mayPrepare(analysis);
+  }
+
+  /** Call for each Query, even if no server receives it. */
+  onQuery(analysis: StatementAnalysis): void {
+    this.onExecute(analysis);
+    this.#session.names.querySent(analysis, this.#session.transaction.reportedStatus === "E");
   }
 
   /** Records the statements that a successful query prepared. */
@@ -112,13 +109,6 @@ export class StatementLocations {
     return this.#lazyColumns.haveChanged(name, this.#statements.parsed(name));
   }
 
-  /** SQL's PREPARE must be repeated on the primary first, which a failed transaction does not allow. */
-  waitToPrepare(): boolean {
-    const { transaction, responses, segment } = this.#session;
-    if (!transaction.failed || !responses.empty) return this.#session.waitDrained();
-    return segment.reject(transactionFailed);
-  }
-
   /**
    * Rejects an extended-protocol message that uses a statement whose columns have changed.
    * `described`: the target of a Describe.
@@ -141,20 +131,14 @@ export class StatementLocations {
     return known.map(({ id }) => id).sort((a, b) => a - b);
   }
 
-  /**
-   * Prepares the statement of SQL's PREPARE on the node where it is bound. Returns false when that is
-   * not possible yet.
-   */
-  prepareForBind(name: string): boolean {
-    const { block, placement, responses, transaction } = this.#session;
-    if (this.#statements.parsed(name) !== undefined) return true;
-    const known = this.#statements.bySql(name);
-    if (known === undefined) return true;
-    const target = placement.anyTarget;
-    const { link } = target;
-    if (known.isOn(link)) return true;
-    if (transaction.failed || !responses.empty || !block.enter(target, undefined, "nothing"))
-      return false;
+  /** Whether only SQL's PREPARE has defined this name, and the node lacks its statement. */
+  lacksSqlStatement(link: NodeLink, name: string): boolean {
+    if (this.#statements.parsed(name) !== undefined) return false;
+    return this.#statements.bySql(name)?.isOn(link) === false;
+  }
+
+  /** Repeats SQL's PREPARE for a Bind or Describe. Returns false if that must wait. */
+  prepareForBind(link: NodeLink, name: string): boolean {
     if (this.#columns.describeOnHolder(name, link, "extended")) return false;
     this.#prepareBySql(link, name);
     link.joinSegment();
@@ -222,7 +206,7 @@ export class StatementLocations {
   #isUnconfirmed(name: string): boolean {
     const { state, parsedIn } = this.#statements.parsed(name) ?? {};
     const isRepeated = state === "repeated" && parsedIn !== this.#session.segment.number;
-    return isRepeated || this.#names.isClosing(name);
+    return isRepeated || this.#session.names.isClosing(name);
   }
 
   /** The names that the present message needs on a node that lacks their statements. */
@@ -238,7 +222,7 @@ export class StatementLocations {
     const { link, names, protocol } = this.#toReserve;
     this.#toReserve = undefined;
     const missing = names.filter((name) => this.#statements.isMissingOn(link, name));
-    for (const name of missing) this.#reserved.reserve(link, name);
+    for (const name of missing) this.#session.reserved.reserve(link, name);
     if (protocol === "extended" || link.inSegment) link.joinSegment();
     else if (missing.length > 0) sendSync(this.#session, link);
   }
@@ -252,7 +236,7 @@ export class StatementLocations {
     if (names.length === 0) return;
     this.#internalNames ??= new Set();
     for (const name of names) this.#internalNames.add(name);
-    for (const name of names) this.#reserved.reserve(link, name);
+    for (const name of names) this.#session.reserved.reserve(link, name);
     if (!link.inSegment) sendSync(this.#session, link);
   }
   #internalNames: Set<string> | undefined;
@@ -262,6 +246,7 @@ export class StatementLocations {
    * is no longer internal was deallocated by the server.
    */
   onDrained(): void {
+    this.mayDefineNames = false;
     this.#lazyColumns?.onDrained();
     const names = this.#internalNames;
     if (names === undefined) return;
@@ -270,7 +255,7 @@ export class StatementLocations {
     this.#internalNames = undefined;
     for (const name of names) {
       if (!this.#statements.isInternal(name)) continue;
-      const links = this.#linksWith(name, this.#reserved.linksOf(name));
+      const links = this.#linksWith(name, this.#session.reserved.linksOf(name));
       for (const link of links) this.#closeOn(link, name);
     }
   }
@@ -289,7 +274,7 @@ export class StatementLocations {
   #prepareOn(link: NodeLink, name: string): boolean {
     const statement = this.#statements.parsed(name);
     if (statement !== undefined) {
-      this.#repreparer.nameOn(link, statement);
+      this.#session.repreparer.nameOn(link, statement);
       return this.#columns.compareParsed(link, statement);
     }
     this.#prepareBySql(link, name);
@@ -299,9 +284,9 @@ export class StatementLocations {
   /** Repeats a PREPARE of the client on another node. */
   #prepareBySql(link: NodeLink, name: string): void {
     const statement = this.#statements.bySql(name);
-    this.#reserved.free(link, name);
-    if (statement === undefined || this.#repreparer.parseTyped(link, statement)) return;
-    this.#internalQueries.run(link, statement.sql, () => statement.addNode(link.id));
+    this.#session.reserved.free(link, name);
+    if (statement === undefined || this.#session.repreparer.parseTyped(link, statement)) return;
+    this.#session.internalQueries.run(link, statement.sql, () => statement.addNode(link.id));
   }
 
   /** DEALLOCATE or DISCARD ALL has removed statements on its node. They are closed on the others too. */
@@ -311,7 +296,7 @@ export class StatementLocations {
     if (statement.kind === "deallocate" && !multiStatement) {
       if (completed === 0) return;
       this.#deallocate(statement.name ?? "", link);
-      if (statement.name) this.#reserved.deallocated(link, statement.name);
+      if (statement.name) this.#session.reserved.deallocated(link, statement.name);
       return;
     }
     for (const [index, name] of deallocates.entries()) {
@@ -331,7 +316,7 @@ export class StatementLocations {
   /** An empty `name` means all statements. `done` has removed them already. */
   #deallocate(name: string, done: NodeLink): void {
     for (const each of name === "" ? this.#statements.names : [name]) {
-      for (const link of this.#linksWith(each, this.#reserved.linksOf(each))) {
+      for (const link of this.#linksWith(each, this.#session.reserved.linksOf(each))) {
         if (link !== done) this.#closeOn(link, each);
       }
       this.#statements.delete(each);

@@ -6,32 +6,34 @@
 import type { StatementAnalysis } from "../../../../core/sql/analysis/analyze.ts";
 import { readyForQuery } from "../../../../core/wire/backend.ts";
 import type { LookupRoute } from "../../../routing/routes.ts";
+import type { TransactionBlock } from "../../../transaction/transaction_block.ts";
 import { takesSnapshot } from "../../protocol/effects.ts";
 import { cstringEnd, latin1Text, text } from "../../protocol/messages.ts";
 import type { NodeLink } from "../../protocol/pending_response.ts";
 import { type StatementRequest, statementRequestAt } from "../../protocol/statement_request.ts";
-import type { StatementText } from "../../statements/peek_statement.ts";
+import type { StatementText } from "../../protocol/statement_text.ts";
 import { Prepared } from "../../statements/statements.ts";
 import { isIdle, isStatelessRead } from "../dispatch/idle_session.ts";
 import type { SessionNodes } from "../dispatch/nodes.ts";
-import type { Extended } from "../extended/extended.ts";
 import type { Segment } from "../extended/segment.ts";
-import type { InternalQueries } from "../internal_queries/internal_queries.ts";
+import type { StatementLocations } from "../prepared/statement_locations.ts";
+import type { LookupsContext } from "../route/lookups.ts";
+import { resolveRoute } from "../route/lookups.ts";
 import type { SessionCore } from "../session_core.ts";
 import type { CopyIn } from "../simple/copy_in.ts";
-import type { TransactionBlock } from "../transactions/transaction_block.ts";
 
 type CachedResponsesContext = Pick<
   SessionCore,
   "ports" | "router" | "responses" | "transaction" | "names" | "cache"
-> & {
-  readonly nodes: SessionNodes;
-  readonly internalQueries: InternalQueries;
-  readonly block: TransactionBlock;
-  readonly copyIn: CopyIn;
-  readonly extended: Extended;
-  readonly segment: Segment;
-};
+> &
+  LookupsContext & {
+    readonly nodes: SessionNodes;
+
+    readonly block: TransactionBlock;
+    readonly copyIn: CopyIn;
+    readonly locations: StatementLocations;
+    readonly segment: Segment;
+  };
 
 const idleSize = readyForQuery("I").length;
 
@@ -76,7 +78,7 @@ export class CachedResponses {
     });
     if (found === "pass" || found === "wait") return found;
     this.#session.ports.recorder.statement(sql);
-    this.#session.extended.querySent(analysis);
+    this.#session.locations.onQuery(analysis);
     this.#respond(found.bytes);
     return "hit";
   }
@@ -126,7 +128,7 @@ export class CachedResponses {
   }
 
   #resolve(route: LookupRoute, analysis: StatementAnalysis): "wait" {
-    this.#session.internalQueries.resolveRoute(route, "extended", takesSnapshot(analysis, "Parse"));
+    resolveRoute(this.#session, route, "extended", takesSnapshot(analysis, "Parse"));
     return "wait";
   }
 

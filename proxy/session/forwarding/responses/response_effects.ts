@@ -1,34 +1,23 @@
-/**
- * Applies each response to the session: prepared statements and portals, routing state, and segment
- * and transaction state.
- */
-
 import type { NodeId } from "../../../../core/base/state.ts";
 import type { StatementAnalysis } from "../../../../core/sql/analysis/analyze.ts";
 import { stateFlag } from "../../../../core/sql/analysis/session_state_flags.ts";
 import { recordResetRollback, setsSessionScope } from "../../../routing/session_routing.ts";
 import { anyWriteSql, mayBeMultiStatement, mayPartlyPersist } from "../../protocol/effects.ts";
-import { syncMessage } from "../../protocol/internal_messages.ts";
-import { withPosition } from "../../protocol/messages.ts";
 import {
   endsRequest,
   FAILED,
-  FORCED_ABORT,
   IN_TRANSACTION,
   type NodeLink,
   type PendingResponse,
 } from "../../protocol/pending_response.ts";
-import { fieldOf, isBeforePortal, isCancellation, isFatal } from "../../protocol/server_frames.ts";
 import { isChange } from "../../statements/client_names.ts";
-import { withClientName } from "../../statements/shared_statements.ts";
-import { Portal, Prepared, UNKNOWN } from "../../statements/statements.ts";
+import { Prepared, UNKNOWN } from "../../statements/statements.ts";
 import type { SessionNodes } from "../dispatch/nodes.ts";
-import type { Rejections } from "../dispatch/rejections.ts";
-import type { Extended } from "../extended/extended.ts";
 import type { Segment } from "../extended/segment.ts";
-import type { ConnectionLosses } from "../failover/connection_losses.ts";
 import type { RecentParses } from "../fast_path/recent_parses.ts";
-import type { InternalQueries } from "../internal_queries/internal_queries.ts";
+import type { Descriptions } from "../prepared/descriptions.ts";
+import type { Repreparer } from "../prepared/repreparer.ts";
+import type { StatementLocations } from "../prepared/statement_locations.ts";
 import type { SessionCore } from "../session_core.ts";
 import type { NodeSettings } from "../settings/node_settings.ts";
 import type { ParameterRestoreContext } from "../settings/parameter_restore.ts";
@@ -36,19 +25,15 @@ import { handleParameterStatus } from "../settings/parameter_restore.ts";
 import { commitUninspected, recordUninspected } from "../settings/uninspected_settings.ts";
 import type { CopyIn } from "../simple/copy_in.ts";
 import type { LocalParameters } from "../transactions/local_parameters.ts";
-import type { TransactionBlock } from "../transactions/transaction_block.ts";
-import type { EffectEvents } from "./pending_queue.ts";
+import type { TransactionManager } from "../transactions/transaction_manager.ts";
 import { analysisOfPending, mayHaveCommitted } from "./pending_statements.ts";
 import {
-  AWAITED,
-  BEFORE_QUERY,
   ClientNameParse,
   DescribedParse,
   isQueryMarker,
   MOVE,
   REPLAY,
   SETTINGS,
-  type Subject,
   subjectOf,
 } from "./subjects.ts";
 
@@ -62,27 +47,28 @@ type ResponseEffectsContext = Pick<
   | "names"
   | "cache"
   | "primaryLink"
-  | "dropWaiting"
   | "recordState"
   | "onCommitted"
 > &
   ParameterRestoreContext & {
     readonly parameters: LocalParameters;
     readonly nodes: SessionNodes;
-    readonly block: TransactionBlock;
-    readonly rejections: Rejections;
-    readonly internalQueries: InternalQueries;
+
+    readonly transactions: TransactionManager;
+
     readonly recentParses: RecentParses;
-    readonly extended: Extended;
+    readonly descriptions: Descriptions;
+    readonly locations: StatementLocations;
+    readonly repreparer: Repreparer;
     readonly settings: NodeSettings;
-    readonly losses: ConnectionLosses;
+
     readonly segment: Segment;
     readonly copyIn: CopyIn;
   };
 
 const noNodes: readonly NodeId[] = [];
 
-export class ResponseEffects implements EffectEvents {
+export class ResponseEffects {
   readonly #session: ResponseEffectsContext;
   /** RESET ALL removed primary-only settings, and its segment is still open. */
   #isResetOpen = false;
@@ -94,7 +80,7 @@ export class ResponseEffects implements EffectEvents {
   // ---------------------------------------------------------------- complete responses
 
   onComplete(pending: PendingResponse): void {
-    const { block, cache, copyIn, primaryLink, router, segment, settings, transaction } =
+    const { cache, copyIn, primaryLink, router, segment, settings, transaction, transactions } =
       this.#session;
     const { link, subject } = pending;
     if (subject === REPLAY) this.#session.parameters.onReplayed();
@@ -107,11 +93,11 @@ export class ResponseEffects implements EffectEvents {
     // A Sync that COPY has ignored ends nothing, and the node's status is still that of an earlier request.
     if (pending.kind === "Sync" && pending.isRead === "no") return;
     if (pending.endsLostBlock) {
-      block.end();
+      transactions.end();
       router.onTransactionOver();
     }
     if (endsRequest(pending) || pending.endsLostBlock) {
-      block.onReady(link);
+      transactions.onReady(link);
       router.onReady(transaction.reportedStatus);
     }
 
@@ -136,8 +122,7 @@ export class ResponseEffects implements EffectEvents {
         this.#onNameComplete(pending);
         return;
       case "Describe":
-        if (subject instanceof DescribedParse)
-          this.#session.extended.descriptions.onComplete(subject, link);
+        if (subject instanceof DescribedParse) this.#session.descriptions.onComplete(subject, link);
         return;
     }
     if (transaction.reportedStatus === "E" && !transaction.failed) router.onError(true);
@@ -149,8 +134,8 @@ export class ResponseEffects implements EffectEvents {
 
   /** A whole request has succeeded on the fast path, or without a server. */
   onStatelessSuccess(analysis: StatementAnalysis, link: NodeLink): void {
-    const { block, router, primaryLink, settings, transaction } = this.#session;
-    block.onReady(link);
+    const { primaryLink, router, settings, transaction, transactions } = this.#session;
+    transactions.onReady(link);
     router.onReady(transaction.reportedStatus);
     this.#record(link, analysis);
     if (transaction.isOpen) return;
@@ -162,8 +147,8 @@ export class ResponseEffects implements EffectEvents {
   #onNameComplete(pending: PendingResponse): void {
     const { link, outcome } = pending;
     const subject = subjectOf(pending);
-    const { names, extended } = this.#session;
-    if (subject instanceof Prepared) extended.repreparer.onComplete(subject, pending);
+    const { names, repreparer } = this.#session;
+    if (subject instanceof Prepared) repreparer.onComplete(subject, pending);
     if (subject instanceof ClientNameParse) subject.onComplete(pending.failed);
     if (isChange(subject)) names.resolve(subject, link.asList, outcome);
     if (outcome !== "skipped" || !(subject instanceof Prepared) || subject.name !== "") return;
@@ -184,14 +169,14 @@ export class ResponseEffects implements EffectEvents {
   #queryDone(pending: PendingResponse): void {
     if (pending.visibility !== "all") return;
     const analysis = pending.subject as StatementAnalysis;
-    const { extended, primaryLink, transaction } = this.#session;
-    extended.locations.onDeallocate(analysis, pending);
+    const { locations, primaryLink, transaction } = this.#session;
+    locations.onDeallocate(analysis, pending);
     if (!pending.failed) {
       this.#onSuccess(pending, analysis);
       if (!transaction.isOpen && pending.link === primaryLink) this.#session.onCommitted(analysis);
     } else if (!analysis.multiStatement || pending.completed > 0) {
       // Effects before the error may persist.
-      extended.locations.onFailure(analysis, pending);
+      locations.onFailure(analysis, pending);
       this.#onFailure(analysis, pending);
     }
   }
@@ -207,7 +192,7 @@ export class ResponseEffects implements EffectEvents {
       // Only a statement that recovers from the error can succeed. The next ReadyForQuery confirms it.
       if (analysis.statement.kind === "transaction" && link.status === FAILED && !link.skipping)
         link.assumeStatus(IN_TRANSACTION);
-      this.#session.extended.locations.onDeallocate(analysis, pending);
+      this.#session.locations.onDeallocate(analysis, pending);
       this.#isResetOpen ||= this.#resetsPrimarySettings(analysis);
       this.#onSuccess(pending, analysis);
     }
@@ -272,15 +257,24 @@ export class ResponseEffects implements EffectEvents {
   }
 
   #record(link: NodeLink, analysis: StatementAnalysis): void {
-    const { block, cache, extended, names, nodes, primaryLink, router, settings, transaction } =
-      this.#session;
+    const {
+      cache,
+      locations,
+      names,
+      nodes,
+      primaryLink,
+      router,
+      settings,
+      transaction,
+      transactions,
+    } = this.#session;
     const { kind } = analysis.statement;
     // A pipelined statement is sent before its BEGIN, or the previous transaction's end, completes.
     if (kind === "write" || kind === "select") transaction.recordSnapshot(link.id);
     if (link === primaryLink) transaction.recordPrimaryLocks(analysis);
-    extended.locations.onSuccess(analysis, link);
+    locations.onSuccess(analysis, link);
     names.onSqlDone(analysis);
-    block.onSuccess(analysis, link);
+    transactions.onSuccess(analysis, link);
     router.onDone(analysis, analysis.prepares.length > 0 ? [link.id] : noNodes);
     if (analysis.counter === "select") cache?.recordSelect();
     this.#session.recordState(analysis);
@@ -293,6 +287,7 @@ export class ResponseEffects implements EffectEvents {
 
   // ---------------------------------------------------------------- asynchronous messages
 
+  /** Returns whether the client receives this ParameterStatus. */
   parameterStatus(link: NodeLink, frame: Uint8Array): boolean {
     const session = this.#session;
     const isShown = session.parameters.admits(
@@ -308,148 +303,13 @@ export class ResponseEffects implements EffectEvents {
     return outcome === "passed";
   }
 
+  /** The last chance to send a ParameterStatus with this response. */
   beforeReady(): void {
     this.#session.parameters.beforeReady();
-  }
-
-  /** Sends the client a ParameterStatus that no server has sent. */
-  reportParameter(frame: Uint8Array): void {
-    const { cache, primaryLink, responses, router } = this.#session;
-    cache?.parameterChanged(primaryLink, router.onParameterStatus(frame));
-    responses.sendAsync(frame);
   }
 
   onNotification(link: NodeLink): void {
     // The client may now query for the change that caused the notification.
     if (link === this.#session.primaryLink) this.#session.router.fence?.invalidate();
   }
-
-  onUnsolicitedError(link: NodeLink, frame: Uint8Array): boolean {
-    if (link === this.#session.primaryLink) return link.fatal;
-    this.#session.losses.onStandbyFatal(link, frame);
-    return false;
-  }
-
-  // ---------------------------------------------------------------- errors
-
-  onFatal(link: NodeLink, frame: Uint8Array): void {
-    this.#session.ports.recorder.onFatal?.(link, frame);
-  }
-
-  onInternalError(
-    link: NodeLink,
-    pending: PendingResponse,
-    frame: Uint8Array,
-  ): "none" | "filtered" | "shown" {
-    const { block, internalQueries, settings } = this.#session;
-    const { subject, visibility } = pending;
-    if (visibility === "errors")
-      return isQueryMarker(subject) && internalQueries.recover(link, frame) ? "filtered" : "none";
-    if (subject === REPLAY) block.onReplayFailed(link, frame.slice());
-    else if (subject === SETTINGS) settings.onRejected(link, frame);
-    else if (this.#forwardsCancel(pending, link, frame)) return "shown";
-    return "none";
-  }
-
-  /** Handles an ErrorResponse. Returns whether to forward it unchanged. */
-  failed(pending: PendingResponse, link: NodeLink, frame: Uint8Array): boolean {
-    const session = this.#session;
-    if (pending.visibility === "nothing") return true;
-    if (session.copyIn.consumedProbe(pending, frame)) session.dropWaiting();
-    session.ports.recorder.onError(link, frame, pending.kind === "Query");
-    if (pending.kind === "Bind" && pending.subject instanceof Portal && isBeforePortal(frame))
-      pending.subject.onBindRefused();
-    if (pending.subject === REPLAY) this.#onReplayFailed(link);
-    session.router.onError(session.transaction.isOpen);
-    session.block.onError(link);
-    // In an aborted transaction PostgreSQL sends nothing before the error.
-    if (pending.beforeError !== undefined && fieldOf(frame, "C") !== "25P02")
-      session.responses.sendAsync(pending.beforeError);
-    const replacement = replacementError(pending, frame);
-    if (replacement !== undefined) session.responses.sendAsync(replacement);
-    if (pending.kind === "Sync" && pending.visibility === "errors") {
-      pending.visibility = "all";
-      session.rejections.onWaitingFailed();
-      session.dropWaiting(); // this is the waiting Query's response
-    }
-    if (!endsRequest(pending)) this.#onSegmentFailed(subjectOf(pending), link);
-    return replacement === undefined;
-  }
-
-  /** The server skips the client's request. A Query then needs a Sync to end it. */
-  #onReplayFailed(link: NodeLink): void {
-    const { block, out, responses } = this.#session;
-    block.onReplayFailed(link, undefined);
-    if (link.inSegment || [...link.queue].some(({ kind }) => kind === "Sync")) return;
-    responses.expect("Sync", link, undefined);
-    out.send(link, syncMessage);
-  }
-
-  /**
-   * A cancel request or statement_timeout can hit an internal message in the client's segment. The
-   * server then skips the client's later messages, so the error must be forwarded. Returns whether
-   * it is.
-   */
-  #forwardsCancel(pending: PendingResponse, link: NodeLink, frame: Uint8Array): boolean {
-    if (pending.failed || endsRequest(pending) || pending.subject === FORCED_ABORT) return false;
-    if (!isCancellation(frame) || !this.#isInClientSegment(link)) return false;
-    pending.visibility = "errors";
-    return true;
-  }
-
-  /** Whether the next Sync of this node is the client's, and no error has ended that segment for the client. */
-  #isInClientSegment({ queue, inSegment }: NodeLink): boolean {
-    for (const pending of queue) {
-      if (pending.outcome === "skipped") return false;
-      if (pending.kind === "Sync") return pending.visibility === "all";
-    }
-    return inSegment && !this.#session.segment.discarding;
-  }
-
-  /** The segment has failed. The server ignores messages until the Sync, and so does pgpool. */
-  #onSegmentFailed(subject: Subject, link: NodeLink): void {
-    const { ports, segment } = this.#session;
-    if (isQueryMarker(subject)) this.#session.internalQueries.failed(link, subject);
-    if (subject instanceof Portal && subject.shared !== undefined)
-      ports.statements?.invalidate(link, subject.shared);
-    let isForQuery =
-      subject === BEFORE_QUERY || (isQueryMarker(subject) && subject.protocol === "simple");
-    for (const later of link.queue) {
-      isForQuery ||= later.subject === BEFORE_QUERY;
-      if (later.kind !== "Sync" || later.isRead === "no") continue;
-      if (later.subject === AWAITED) {
-        later.visibility = "all";
-        this.#session.rejections.onWaitingFailed();
-        this.#session.dropWaiting();
-      } else if (isQueryMarker(later.subject)) later.subject.failed();
-      // Only this node was sent the Sync, as COPY might have read it.
-      if (later.isRead === "maybe") segment.fail(link);
-      return;
-    }
-    if (!link.inSegment) return;
-    if (isForQuery || isQueryMarker(subject)) this.#session.rejections.onWaitingFailed();
-    if (isForQuery) {
-      segment.failQuery(link);
-      this.#session.dropWaiting();
-      return;
-    }
-    // The segment is one implicit transaction, so its work on the primary is undone.
-    segment.discardUntilSync();
-    segment.fail(link);
-  }
-}
-
-/**
- * Returns the error that PostgreSQL would raise first, or this error with the client's
- * statement name.
- */
-function replacementError(pending: PendingResponse, error: Uint8Array): Uint8Array | undefined {
-  const { errorOverride } = pending;
-  const subject = subjectOf(pending);
-  // A position would refer to another statement.
-  if (subject === REPLAY) return isFatal(error) ? undefined : withPosition(error, () => undefined);
-  if (errorOverride !== undefined && fieldOf(error, "V") === "ERROR") return errorOverride;
-  if (!(subject instanceof Portal)) return undefined;
-  const { statement, shared } = subject;
-  return shared && withClientName(statement.name, shared, error);
 }

@@ -15,6 +15,7 @@ import { queryMessage } from "../../protocol/messages.ts";
 import type { NodeLink, PendingResponse } from "../../protocol/pending_response.ts";
 import { IDLE } from "../../protocol/pending_response.ts";
 import { fieldOf, isCancelRequest } from "../../protocol/server_frames.ts";
+import type { InternalWait } from "../responses/internal_wait.ts";
 import { analysisOfPending, mayHaveCommitted } from "../responses/pending_statements.ts";
 import { SETTINGS } from "../responses/subjects.ts";
 import type { SessionCore } from "../session_core.ts";
@@ -22,9 +23,9 @@ import { SettingLog } from "./setting_log.ts";
 
 type NodeSettingsContext = Pick<
   SessionCore,
-  "ports" | "router" | "responses" | "out" | "names" | "observer" | "primaryLink" | "nodeLost"
+  "ports" | "router" | "responses" | "out" | "names" | "observer" | "primaryLink"
 > & {
-  readonly internalQueries: { onAwaited(): void };
+  readonly internalWait: InternalWait;
 };
 
 const noSettings = { primary: "", standby: "" };
@@ -78,7 +79,7 @@ export class NodeSettings {
     if (this.areOn(link) || link.lost || link.inSegment || link.status !== IDLE) return true;
     const sql = this.#sql?.[this.#roleOf(link)];
     if (sql === undefined) return true; // reads stay on the primary
-    const { internalQueries, names, observer, out, responses } = this.#session;
+    const { internalWait, names, observer, out, responses } = this.#session;
     const earlier = this.#applied.get(link);
     const resets = earlier === undefined ? [] : [...roleResetsFor(earlier), "RESET ALL"];
     // The server parses a whole query string with the settings in effect at its start.
@@ -91,20 +92,21 @@ export class NodeSettings {
     }
     observer?.toNode(link.id, sql);
     names.statements.parsed("")?.evictFrom(link);
-    internalQueries.onAwaited();
+    internalWait.begin();
     this.#markApplied(link);
     return false;
   }
 
-  /** The node has rejected the settings, as a lagging standby does for a new role. */
-  onRejected(link: NodeLink, error: Uint8Array): void {
-    const { ports } = this.#session;
+  /**
+   * The node has rejected the settings, as a lagging standby does for a new role. Returns why its
+   * connection must be dropped, if it must.
+   */
+  onRejected(link: NodeLink, error: Uint8Array): string | undefined {
     this.#applied.set(link, "RESET ROLE /* incomplete */");
-    if (isCancelRequest(error)) return;
+    if (isCancelRequest(error)) return undefined;
     this.#markApplied(link);
     link.markTerminating();
-    const reason = `it rejected the session's settings: ${fieldOf(error, "M")}`;
-    ports.soon(() => this.#session.nodeLost(link, reason));
+    return `it rejected the session's settings: ${fieldOf(error, "M")}`;
   }
 
   /** Called for a new connection on which `statements` were replayed. */

@@ -22,7 +22,8 @@ import {
   signalDescription,
   signalRow,
 } from "../../statements/signal_messages.ts";
-import type { InternalRequests } from "../extended/internal_requests.ts";
+import { respond } from "../admit/local_response.ts";
+import type { Rejections } from "../dispatch/rejections.ts";
 import type { Segment } from "../extended/segment.ts";
 import type { InternalQueries } from "../internal_queries/internal_queries.ts";
 import type { SessionCore } from "../session_core.ts";
@@ -41,6 +42,8 @@ export type SignalCallsContext = Pick<
 > & {
   readonly internalQueries: InternalQueries;
   readonly segment: Segment;
+  readonly internalResponses: InternalResponses;
+  readonly rejections: Rejections;
 };
 
 /** How far the waiting message has got. It is read again after each step. */
@@ -50,14 +53,8 @@ type Outcome =
   | { readonly kind: "denied"; readonly error: Uint8Array }
   | { readonly kind: "done"; readonly isSent: boolean };
 
-interface ExtendedDeps {
-  readonly internal: InternalResponses;
-  readonly internalRequests: InternalRequests;
-}
-
 export class SignalCalls {
   readonly #session: SignalCallsContext;
-  readonly #extended: ExtendedDeps;
   #progress: Progress | undefined;
   #target: SignalTarget | undefined;
   /**
@@ -65,18 +62,18 @@ export class SignalCalls {
    * A later call searches again, since a peer may have been unreachable.
    */
   #unknown: { readonly pid: number; readonly chunkCount: number } | undefined;
-  /** Invalidates the result of a step whose message has failed meanwhile. */
-  #generation = 0;
+  /** The number of the client message to which `#progress` and `#target` belong. */
+  #message = -1;
 
-  constructor(session: SignalCallsContext, extended: ExtendedDeps) {
+  constructor(session: SignalCallsContext) {
     this.#session = session;
-    this.#extended = extended;
   }
 
-  /** The waiting message has been handled, or has failed. */
-  clear(): void {
-    this.#progress = this.#target = undefined;
-    this.#generation++;
+  /** Starts again if the message that was waiting has been handled or has failed. */
+  #followStream(): void {
+    const { messageCount } = this.#session.stream;
+    if (this.#message !== messageCount) this.#progress = this.#target = undefined;
+    this.#message = messageCount;
   }
 
   /** The response to a Query without ReadyForQuery, or its error. Undefined if a server must run it. */
@@ -119,36 +116,36 @@ export class SignalCalls {
     const target = this.#find(call, pid);
     if (target === undefined) return undefined;
     if (target === "wait") return this.#session.waitDrained();
-    this.clear();
-    const { internal, internalRequests } = this.#extended;
-    const { names } = this.#session;
+
+    const { internalResponses, names, rejections } = this.#session;
     const { portal, resultFormats } = bind;
     if (portal !== "" && names.portals.get(portal) !== undefined)
-      return internalRequests.reject(alreadyOpen(portal));
+      return rejections.message(alreadyOpen(portal));
     names.portals.delete(portal);
-    internal
+    internalResponses
       .ensureStatements()
       .bindSignal(portal, { ...target, sql, isBinary: resultFormats[0] === 1, hasRun: false });
-    return internalRequests.reply(bindComplete);
+    return respond(this.#session, bindComplete);
   }
 
   /** Requires that no responses are pending. Returns false if the Execute must wait. */
   execute(portal: SignalPortal, rowsMax: number): boolean {
-    const { internalRequests } = this.#extended;
-    if (portal.hasRun) return internalRequests.reply(commandComplete("SELECT 0"));
+    this.#followStream();
+    if (portal.hasRun) return respond(this.#session, commandComplete("SELECT 0"));
     const outcome = this.#signal(portal, "extended");
     if (outcome === "wait") return false;
     this.#session.ports.recorder.statement(portal.sql);
-    if (outcome.kind === "denied") return internalRequests.reject(outcome.error);
+    if (outcome.kind === "denied") return this.#session.rejections.message(outcome.error);
     portal.hasRun = true;
     const end =
       rowsMax === 1 ? encodeBackend({ kind: "PortalSuspended" }) : commandComplete("SELECT 1");
-    return internalRequests.reply(Buffer.concat([signalRow(outcome.isSent, portal.isBinary), end]));
+    return respond(this.#session, Buffer.concat([signalRow(outcome.isSent, portal.isBinary), end]));
   }
 
   /** Undefined if no client has this ID, or the server must report a failed transaction. */
   #find(call: SignalCall, pid: number): SignalTarget | "wait" | undefined {
     const { ports, responses, stream, transaction } = this.#session;
+    this.#followStream();
     const isUnknown = this.#unknown?.pid === pid && this.#unknown.chunkCount === stream.chunkCount;
     if (!isVirtualPid(pid) || isUnknown || ports.roleOfClient === undefined) return undefined;
     if (!responses.empty || this.#progress === "running") return "wait";
@@ -179,7 +176,7 @@ export class SignalCalls {
         kind: "done",
         isSent: isSent === true,
       }));
-    this.clear();
+
     return progress;
   }
 
@@ -188,11 +185,11 @@ export class SignalCalls {
     onResult: (result: T | undefined) => Progress | undefined,
   ): "wait" {
     const session = this.#session;
-    const generation = this.#generation;
+    const message = this.#message;
     this.#progress = "running";
     const resume = (step: () => Progress | undefined) =>
       session.ports.soon(() => {
-        if (generation !== this.#generation || session.ended) return;
+        if (message !== session.stream.messageCount || session.ended) return;
         this.#progress = step();
         session.resume();
         if (!session.ended) session.ports.leases?.onResponse?.();

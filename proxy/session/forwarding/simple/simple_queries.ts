@@ -10,25 +10,31 @@ import { withEquivalentSet } from "../../../../core/sql/analysis/setting_stateme
 import { discardsAll } from "../../../../core/sql/syntax/statement.ts";
 import { commandComplete } from "../../../../core/wire/backend.ts";
 import type { NodesRoute } from "../../../routing/routes.ts";
+import { isLogged } from "../../../transaction/block_use.ts";
+import type { TransactionBlock } from "../../../transaction/transaction_block.ts";
 import { countGarbage } from "../../../transport/garbage.ts";
+import type { InternalResponses } from "../../handler/internal_responses.ts";
 import { needsLookup } from "../../handler/internal_responses.ts";
 import { beginsTransaction, mayUseNames, takesSnapshot } from "../../protocol/effects.ts";
 import { LARGE_MESSAGE_SIZE, queryMessage } from "../../protocol/messages.ts";
+import type { StatementText } from "../../protocol/statement_text.ts";
 import { columnsChanged } from "../../statements/columns.ts";
-import type { StatementText } from "../../statements/peek_statement.ts";
+import type { Acquisition } from "../acquire/acquisition.ts";
 import type { Executions } from "../dispatch/executions.ts";
 import { isIdle } from "../dispatch/idle_session.ts";
 import type { SessionNodes } from "../dispatch/nodes.ts";
 import type { Placement, Routed } from "../dispatch/placement.ts";
 import type { Rejections } from "../dispatch/rejections.ts";
 import type { StreamedMessage } from "../dispatch/streamed_message.ts";
-import type { Extended } from "../extended/extended.ts";
 import type { Segment } from "../extended/segment.ts";
 import type { RouteLearner } from "../fast_path/route_learner.ts";
 import type { StatelessContext, StatelessInput } from "../fast_path/stateless_request.ts";
 import { cachedRequestAt } from "../fast_path/stateless_request.ts";
-import type { InternalQueries } from "../internal_queries/internal_queries.ts";
+import type { ReservedNames } from "../prepared/reserved_names.ts";
+import type { StatementLocations } from "../prepared/statement_locations.ts";
 import type { CachedResponses } from "../responses/cached_responses.ts";
+import type { LookupsContext } from "../route/lookups.ts";
+import { resolveRoute } from "../route/lookups.ts";
 import type { SessionCore } from "../session_core.ts";
 import type { ParameterRestoreContext } from "../settings/parameter_restore.ts";
 import { restoreParameters } from "../settings/parameter_restore.ts";
@@ -36,10 +42,10 @@ import type { PooledSetsContext } from "../settings/pooled_sets.ts";
 import { applyCachedSet, isDeferrableSet } from "../settings/pooled_sets.ts";
 import type { ResetCacheContext } from "../settings/reset_cache.ts";
 import { isReset, ResetCache } from "../settings/reset_cache.ts";
-import { replayOfQuery } from "../transactions/block_log.ts";
-import { isLogged } from "../transactions/block_use.ts";
-import type { TransactionBlock } from "../transactions/transaction_block.ts";
+import { replayOfQuery } from "../transactions/replay_messages.ts";
+import type { TransactionManager } from "../transactions/transaction_manager.ts";
 import type { CopyIn } from "./copy_in.ts";
+import type { SignalCalls } from "./signal_calls.ts";
 
 type SimpleQueriesContext = Pick<
   SessionCore,
@@ -58,16 +64,22 @@ type SimpleQueriesContext = Pick<
   ParameterRestoreContext &
   PooledSetsContext &
   ResetCacheContext &
-  StatelessContext & {
+  StatelessContext &
+  LookupsContext & {
     readonly streaming: StreamedMessage;
     readonly nodes: SessionNodes;
     readonly block: TransactionBlock;
+    readonly acquisition: Acquisition;
+    readonly transactions: TransactionManager;
     readonly placement: Placement;
     readonly executions: Executions;
     readonly rejections: Rejections;
-    readonly internalQueries: InternalQueries;
+
     readonly learner: RouteLearner;
-    readonly extended: Extended;
+    readonly locations: StatementLocations;
+    readonly reserved: ReservedNames;
+    readonly signals: SignalCalls;
+    readonly internalResponses: InternalResponses;
     readonly segment: Segment;
     readonly copyIn: CopyIn;
   };
@@ -115,7 +127,7 @@ export class SimpleQueries {
     const isHandled = this.#trySignal(sql, analysis);
     if (isHandled !== undefined) return isHandled;
     const parts = mayContainAdmin(analysis)
-      ? session.extended.internal.partsOf(sql, analysis)
+      ? session.internalResponses.partsOf(sql, analysis)
       : undefined;
     if (parts === undefined) return this.#run(statement, message);
     if (!session.responses.empty) return session.waitDrained();
@@ -161,10 +173,10 @@ export class SimpleQueries {
 
   /** Undefined unless the query signals a client of pgpool. */
   #trySignal(sql: string, analysis: StatementAnalysis): boolean | undefined {
-    const result = analysis.signalCall && this.#session.extended.signals.query(analysis.signalCall);
+    const result = analysis.signalCall && this.#session.signals.query(analysis.signalCall);
     if (result === undefined) return undefined;
     if (result === "wait") return this.#session.waitDrained();
-    this.#session.extended.querySent(analysis);
+    this.#session.locations.onQuery(analysis);
     this.#session.ports.recorder.statement(sql);
     if (!result.isError) return this.#respond(result.response);
     this.#session.rejections.query(result.response);
@@ -176,7 +188,7 @@ export class SimpleQueries {
     if (!isDeferrableSet(session, analysis) || !this.#maySkipServer()) return false;
     const response = applyCachedSet(session, analysis, sql);
     if (response === undefined) return false;
-    this.#session.extended.querySent(analysis);
+    this.#session.locations.onQuery(analysis);
     session.ports.recorder.statement(sql);
     return this.#respond(response);
   }
@@ -191,12 +203,11 @@ export class SimpleQueries {
     const { ports, responses, segment, transaction } = this.#session;
     if (!responses.empty || responses.clientFull || segment.isOpen) return false;
     if (transaction.failed || transaction.reportedStatus === "E") return false;
-    const { names } = this.#session;
-    const { reserved } = this.#session.extended;
+    const { names, reserved } = this.#session;
     const prepared = names.statements.parsedNamed(statement.name ?? "");
     if (prepared?.shared === undefined || prepared.named.length > 0) return false;
     if (reserved.linksOf(prepared.name).length > 0) return false;
-    this.#session.extended.querySent(analysis);
+    this.#session.locations.onQuery(analysis);
     names.statements.delete(prepared.name);
     ports.recorder.statement(sql);
     return this.#respond(deallocateComplete);
@@ -224,14 +235,15 @@ export class SimpleQueries {
     { stateless, originalSql }: { stateless?: StatelessInput; originalSql?: string } = {},
   ): boolean {
     const session = this.#session;
-    const { block, cache, names, placement, ports, responses, router, segment, transaction } =
-      session;
-    const { locations } = session.extended;
+    const { cache, names, placement, ports, responses, router, segment, transaction } = session;
+    const { acquisition, locations, transactions } = session;
     const { analysis, sql } = statement;
 
     // Choose the node.
     const isAlone = !transaction.isOpen && !segment.isOpen;
     if (ports.leases?.beforeStatement(analysis, sql, isAlone) === "wait")
+      return session.waitDrained();
+    if (segment.needsPrimaryBefore(analysis) && !session.nodes.mayFollow(session.primaryLink))
       return session.waitDrained();
     const inSegment = segment.beforeQuery(analysis);
     if (inSegment === "wait") return session.waitDrained();
@@ -246,11 +258,7 @@ export class SimpleQueries {
       const fenced = isIdleRead && !isJoined ? this.#cached?.fencedLink(route) : undefined;
       const found = fenced && this.#cached?.query(statement, fenced, true);
       if (found === "hit" || found === "wait") return found === "hit";
-      return session.internalQueries.resolveRoute(
-        route,
-        "simple",
-        takesSnapshot(analysis, "Execute"),
-      );
+      return resolveRoute(session, route, "simple", takesSnapshot(analysis, "Execute"));
     }
     if (route.kind === "proxy" || names.deallocatedInternal(analysis) !== undefined) {
       // The segment ends before the Query, even one handled internally.
@@ -278,7 +286,7 @@ export class SimpleQueries {
     // Give it the block, and the prepared statements that the query uses.
     if (bytes !== undefined) responses.pipeline?.onCompleteStatement(analysis);
     const mayFollowReplay = bytes !== undefined && !mayUseNames(analysis, sql);
-    if (!block.enter(target, statement, mayFollowReplay ? "query" : "nothing"))
+    if (!acquisition.acquire(target, statement, mayFollowReplay ? "query" : "nothing"))
       return session.waitDrained();
     if (!locations.prepareUsed(analysis, sql, "simple", link)) return session.waitDrained();
     locations.reserveNames();
@@ -289,7 +297,7 @@ export class SimpleQueries {
     const isFollowed = bytes !== undefined && bytes.length > end;
     const joinsWork = isJoined && segment.staysOnPrimary && beginsTransaction(analysis);
     if (isJoined) segment.endedOn(link);
-    session.extended.querySent(analysis);
+    session.locations.onQuery(analysis);
     ports.recorder.statement(originalSql ?? sql);
     if (bytes !== undefined && analysis.reason === "unparsable") ports.recorder.unparsable(sql);
     session.executions.onSent({ analysis, sql, link, reason, label: "", isFollowed });
@@ -298,7 +306,7 @@ export class SimpleQueries {
     const pending = responses.expect("Query", link, analysis);
     pending.joinsWork = joinsWork;
     if (isLogged(target.use) && bytes !== undefined)
-      block.expectLogged(
+      transactions.expectLogged(
         { ...statement, messages: replayOfQuery(bytes.subarray(at, end)) },
         pending,
       );
@@ -329,7 +337,7 @@ export class SimpleQueries {
 
   functionCall(at: number, end: number): boolean {
     const session = this.#session;
-    const { block, cache, placement, ports, responses, transaction } = session;
+    const { acquisition, block, cache, placement, ports, responses, transaction } = session;
     if (block.error !== undefined && responses.empty) {
       session.rejections.query(block.error);
       return true;
@@ -337,7 +345,7 @@ export class SimpleQueries {
     const target = placement.anyTarget;
     const { link } = target;
     if (cache?.maySend(undefined) === false) return false;
-    if (!block.enter(target, undefined, "nothing")) return session.waitDrained();
+    if (!acquisition.acquire(target, undefined, "nothing")) return session.waitDrained();
     transaction.recordSnapshot(link.id);
     cache?.onFunctionCall();
     ports.leases?.state.ranUnknown(link.id);
@@ -355,11 +363,10 @@ export class SimpleQueries {
       session.segment.close(true);
       return session.waitDrained();
     }
-    const response = this.#session.extended.internal.respondToParts(parts);
+    const response = this.#session.internalResponses.respondToParts(parts);
     if (typeof response === "string") return this.#runRewritten(queryMessage(response), sql, bytes);
-    if (needsLookup(response))
-      return this.#session.internalQueries.resolveRoute(response, "simple", false);
-    this.#session.extended.querySent(session.router.analysis(sql));
+    if (needsLookup(response)) return resolveRoute(this.#session, response, "simple", false);
+    this.#session.locations.onQuery(session.router.analysis(sql));
     session.ports.recorder.statement(sql);
     return this.#respond(response);
   }
@@ -369,10 +376,9 @@ export class SimpleQueries {
     sql: string,
     analysis: StatementAnalysis,
   ): boolean {
-    this.#session.extended.querySent(analysis);
-    const response = this.#session.extended.internal.respond(reason, sql, analysis);
-    if (needsLookup(response))
-      return this.#session.internalQueries.resolveRoute(response, "simple", false);
+    this.#session.locations.onQuery(analysis);
+    const response = this.#session.internalResponses.respond(reason, sql, analysis);
+    if (needsLookup(response)) return resolveRoute(this.#session, response, "simple", false);
     return this.#respond(response);
   }
 

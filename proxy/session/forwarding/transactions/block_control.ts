@@ -9,6 +9,8 @@ import { FRONTEND } from "../../../../core/wire/codes.ts";
 import { isAscii } from "../../../../core/wire/encodings.ts";
 import { HEADER_SIZE } from "../../../../core/wire/frame.ts";
 import { onlySetsLocally } from "../../../routing/local_settings.ts";
+import type { TransactionBlock } from "../../../transaction/transaction_block.ts";
+import { isDeclarable } from "../../../transaction/transaction_block.ts";
 import type { BlockDefaults } from "../../handler/ports.ts";
 import { beginComplete } from "../../protocol/effects.ts";
 import {
@@ -23,20 +25,21 @@ import {
   transactionFailed,
 } from "../../protocol/messages.ts";
 import { concatenated } from "../../protocol/partial_frame.ts";
-import type { NodeLink } from "../../protocol/pending_response.ts";
 import { nullLink } from "../../protocol/pending_response.ts";
 import { executionAt } from "../../protocol/statement_request.ts";
+import type { StatementText } from "../../protocol/statement_text.ts";
 import { isAllowedWhenAborted, standaloneEnd } from "../../protocol/transaction_ends.ts";
 import type { SessionRouter } from "../../router/router.ts";
 import { int16 } from "../../statements/parameters.ts";
-import type { StatementText } from "../../statements/peek_statement.ts";
-import { endOfMessage, peekStatement } from "../../statements/peek_statement.ts";
+import { notBegin, peekStatement } from "../../statements/peek_statement.ts";
 import { Portal, Prepared } from "../../statements/statements.ts";
+import type { Acquisition } from "../acquire/acquisition.ts";
+import type { Rejections } from "../dispatch/rejections.ts";
 import type { Segment } from "../extended/segment.ts";
-import type { SessionCore } from "../session_core.ts";
+import type { ResponseEffects } from "../responses/response_effects.ts";
+import type { HandlerEvents, SessionCore } from "../session_core.ts";
 import { hasNoValues, nextStatementAt } from "./request_shape.ts";
-import type { TransactionBlock } from "./transaction_block.ts";
-import { isDeclarable } from "./transaction_block.ts";
+import type { TransactionManager } from "./transaction_manager.ts";
 
 type BlockControlContext = Pick<
   SessionCore,
@@ -51,12 +54,12 @@ type BlockControlContext = Pick<
   | "waitDrained"
   | "resume"
 > & {
-  /** Correct without `catchUp`. */
-  readonly hasOfflineBlock: boolean;
-  onBeginTimeout(): void;
-  readonly effects: { onStatelessSuccess(analysis: StatementAnalysis, link: NodeLink): void };
+  readonly handler: HandlerEvents;
+  readonly effects: ResponseEffects;
   readonly block: TransactionBlock;
-  readonly rejections: { statement(message: Uint8Array, error: Uint8Array): boolean };
+  readonly acquisition: Acquisition;
+  readonly transactions: TransactionManager;
+  readonly rejections: Rejections;
 
   readonly segment: Segment;
 };
@@ -64,16 +67,11 @@ type BlockControlContext = Pick<
 /** now() is the time of the server's BEGIN, so only a lazy block stays offline for longer. */
 const OPEN_AFTER_MS = 10;
 
-/** The first two letters of SQL that is no BEGIN or START. */
-const notBegin = /^(?!be|st)[a-z]/i;
-
 /** `standby`: only because the block may read there, which the fast path can repeat. */
 type DeclareReason = "standby" | "other" | undefined;
 
 export class BlockControl {
   readonly #session: BlockControlContext;
-  /** pgpool has rejected the waiting BEGIN. Drivers send no ROLLBACK after a failed one, so it succeeds. */
-  #rejection: Uint8Array | undefined;
   /** The result for which the waiting BEGIN has waited. */
   #defaults: { readonly value: BlockDefaults | undefined } | "pending" | undefined;
   #declaredCount = 0;
@@ -119,9 +117,9 @@ export class BlockControl {
   // ---------------------------------------------------------------- BEGIN
 
   reasonToDeclare({ statement }: StatementAnalysis): DeclareReason {
-    const { block, ports, primaryLink, responses, router } = this.#session;
+    const { ports, primaryLink, responses, router, transactions } = this.#session;
     if (statement.kind !== "transaction" || statement.control.kind !== "begin") return undefined;
-    if (!block.mayMove || responses.clientFull) return undefined;
+    if (!transactions.mayMove || responses.clientFull) return undefined;
     const { leases } = ports;
     if (leases?.hasLazyTransactions || leases?.needsFirstStatement?.(primaryLink)) return "other";
     if (primaryLink.lost) return "other";
@@ -130,12 +128,14 @@ export class BlockControl {
 
   #begin(begin: StatementText, bytes: Uint8Array, at: number, end: number): boolean | undefined {
     const session = this.#session;
-    const { block, primaryLink, responses, router, segment, transaction } = session;
+    const { primaryLink, rejections, responses, router, segment, transaction, transactions } =
+      session;
     const mayDeclare =
-      this.#rejection !== undefined || this.reasonToDeclare(begin.analysis) !== undefined;
+      rejections.deferredError !== undefined || this.reasonToDeclare(begin.analysis) !== undefined;
     if (!mayDeclare || segment.hasExecuted || segment.hasPortals) return undefined;
     const mayWait = primaryLink.lost || session.ports.leases?.needsFirstStatement?.(primaryLink);
-    if (!this.#rejection && !mayWait && startsPrimaryPipeline(bytes, at, router)) return undefined;
+    if (!rejections.deferredError && !mayWait && startsPrimaryPipeline(bytes, at, router))
+      return undefined;
     if (responses.empty && segment.isOpen) segment.close();
     if (!responses.empty) return session.waitDrained();
     if (transaction.isOpen) return undefined;
@@ -145,8 +145,8 @@ export class BlockControl {
 
     return this.#respond(begin, bytes, at, end, () => {
       const isLazy = defaults !== undefined && session.ports.leases?.hasLazyTransactions === true;
-      block.declare(begin, isLazy ? defaults : undefined, this.#rejection);
-      this.#rejection = this.#defaults = undefined;
+      transactions.declare(begin, isLazy ? defaults : undefined, rejections.deferredError);
+      rejections.deferredError = this.#defaults = undefined;
       this.#recordSuccess(begin.analysis);
       if (!isLazy) this.startTimer();
       if (defaults !== undefined) transaction.setModes("read committed", undefined);
@@ -159,7 +159,8 @@ export class BlockControl {
   #readCommittedDefaults({ statement }: StatementAnalysis): BlockDefaults | "pending" | undefined {
     const { ports, primaryLink } = this.#session;
     const { leases } = ports;
-    if (leases === undefined || this.#rejection !== undefined) return undefined;
+    if (leases === undefined || this.#session.rejections.deferredError !== undefined)
+      return undefined;
     if (!leases.hasLazyTransactions && !leases.defersChoice?.(primaryLink)) return undefined;
     const level =
       statement.kind === "transaction" && statement.control.kind === "begin"
@@ -193,33 +194,18 @@ export class BlockControl {
     this.#isTimerSet = true;
     this.#session.ports.later?.(() => {
       this.#isTimerSet = false;
-      if (!this.#session.hasOfflineBlock) return;
-      if (this.#declaredCount === count) this.#session.onBeginTimeout();
+      if (!this.#session.handler.hasOfflineBlock) return;
+      if (this.#declaredCount === count) this.#session.handler.onBeginTimeout();
       else this.#setTimer();
     }, OPEN_AFTER_MS);
   }
 
   /** Call while the client is idle, when a connection may have become available. */
   openIfDue(): void {
-    if (!this.#isTimerSet) this.#session.block.openIfIdle();
+    if (!this.#isTimerSet) this.#session.acquisition.openIfIdle();
   }
 
-  /** Saves the error if the waiting message is a BEGIN, which must then be retried. */
-  tryDeferRejection(message: Uint8Array, error: Uint8Array): boolean {
-    const { ports, router, segment, transaction } = this.#session;
-    if (this.#rejection !== undefined || transaction.hasBegun || transaction.isOpen) return false;
-    // Work in an open segment needs its Sync, and statement pooling allows no block.
-    if (segment.isOpen || ports.leases?.rejectsBlocks) return false;
-    const isWhole = endOfMessage(message, 0) <= message.length;
-    const statement = isWhole ? peekStatement(router, message, 0, notBegin) : undefined;
-    if (statement === undefined || !isDeclarable(statement)) return false;
-    this.#rejection = error;
-    return true;
-  }
-
-  /** A BEGIN that was only prepared leaves no block. */
   onSync(): void {
-    this.#rejection = undefined;
     if (this.#defaults !== "pending") this.#defaults = undefined;
   }
 
@@ -227,9 +213,9 @@ export class BlockControl {
 
   /** Returns the command tag. A block that has run nothing since it lost its server has lost nothing. */
   #end(analysis: StatementAnalysis): Uint8Array {
-    const { block, cache, transaction } = this.#session;
+    const { cache, transaction, transactions } = this.#session;
     const commits = standaloneEnd(analysis) === "commit" && transaction.reportedStatus === "T";
-    block.end();
+    transactions.end();
     this.#recordSuccess(analysis);
     cache?.onDrained();
     return commits ? committed : rolledBack;

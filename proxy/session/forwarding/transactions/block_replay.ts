@@ -1,6 +1,7 @@
 /** The internal messages that open a block on a server, and that roll it back there. */
 
 import type { StatementAnalysis } from "../../../../core/sql/analysis/statement_analysis.ts";
+import type { BlockLog } from "../../../transaction/block_log.ts";
 import { isSavepoint } from "../../protocol/effects.ts";
 import { queryMessage } from "../../protocol/messages.ts";
 import { concatenated } from "../../protocol/partial_frame.ts";
@@ -8,8 +9,7 @@ import type { NodeLink } from "../../protocol/pending_response.ts";
 import { IDLE, IN_TRANSACTION } from "../../protocol/pending_response.ts";
 import { MOVE, REPLAY } from "../responses/subjects.ts";
 import type { SessionCore } from "../session_core.ts";
-import type { BlockLog } from "./block_log.ts";
-import { readOnlyBegin } from "./block_log.ts";
+import { readOnlyBegin } from "./replay_messages.ts";
 
 export type BlockReplayContext = Pick<
   SessionCore,

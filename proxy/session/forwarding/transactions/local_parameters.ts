@@ -13,9 +13,12 @@ import { HEADER_SIZE } from "../../../../core/wire/frame.ts";
 import { cstringEnd, text } from "../../protocol/messages.ts";
 import type { PendingResponse } from "../../protocol/pending_response.ts";
 import { MOVE } from "../responses/subjects.ts";
+import type { SessionCore } from "../session_core.ts";
+
+type LocalParametersContext = Pick<SessionCore, "cache" | "primaryLink" | "responses" | "router">;
 
 export class LocalParameters {
-  readonly #report: (frame: Uint8Array) => void;
+  readonly #session: LocalParametersContext;
   #hasLocalSettings = false;
   /** Whether the next ReadyForQuery ends a request with a replay. */
   #isReplaying = false;
@@ -24,8 +27,8 @@ export class LocalParameters {
   /** The reports of a move's rollback, by name. */
   #reverted: Map<string, Uint8Array> = emptyMap;
 
-  constructor(report: (frame: Uint8Array) => void) {
-    this.#report = report;
+  constructor(session: LocalParametersContext) {
+    this.#session = session;
   }
 
   onLocalSetting(): void {
@@ -70,7 +73,11 @@ export class LocalParameters {
 
   #reportReverted(): void {
     if (this.#reverted.size === 0) return;
-    for (const frame of this.#reverted.values()) this.#report(frame);
+    const { cache, primaryLink, responses, router } = this.#session;
+    for (const frame of this.#reverted.values()) {
+      cache?.parameterChanged(primaryLink, router.onParameterStatus(frame));
+      responses.sendAsync(frame);
+    }
     this.#reverted = emptyMap;
   }
 }

@@ -2,8 +2,8 @@
 
 import type { StatementAnalysis } from "../../../../core/sql/analysis/analyze.ts";
 import type { InternalResponses } from "../../handler/internal_responses.ts";
+import type { StatementText } from "../../protocol/statement_text.ts";
 import type { ClientNames } from "../../statements/client_names.ts";
-import type { StatementText } from "../../statements/peek_statement.ts";
 import type { CommitCoordinator } from "../commit_coordinator.ts";
 import type { Destinations } from "../destinations.ts";
 import type { LastCommit } from "../last_commit.ts";

@@ -15,7 +15,7 @@ test.each([
     };
     const loads = { loadOf: () => ({ demand: 1, isFull }) };
     const session = { ports: { leases: { loads } }, router, segment: {}, transaction: {} };
-    balanceReads(session as never, { switchReadNode() {} } as never, isWaiting);
+    balanceReads(session as never, isWaiting);
     expect(router.loadBalanceNode).toBe(expected);
   },
 );

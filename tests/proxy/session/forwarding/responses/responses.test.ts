@@ -1,22 +1,22 @@
 import { expect, test } from "bun:test";
 import { nodeId } from "../../../../../core/base/state.ts";
 import { noticeResponse } from "../../../../../core/wire/backend.ts";
-import { ClientTransaction } from "../../../../../proxy/routing/client_transaction.ts";
-import type { ResponseEvents } from "../../../../../proxy/session/forwarding/responses/pending_queue.ts";
+import type { ResponseEvents } from "../../../../../proxy/session/forwarding/responses/response_reader.ts";
+import { ResponseReader } from "../../../../../proxy/session/forwarding/responses/response_reader.ts";
 import { Responses } from "../../../../../proxy/session/forwarding/responses/responses.ts";
+import { ClientTransaction } from "../../../../../proxy/transaction/client_transaction.ts";
 
+const effects = {
+  onComplete() {},
+  parameterStatus: () => false,
+  beforeReady() {},
+  onNotification() {},
+};
 const quiet: ResponseEvents = {
-  effects: {
-    onComplete() {},
-    failed: () => true,
-    onInternalError: () => "none",
-    onUnsolicitedError: () => false,
-    onFatal() {},
-    parameterStatus: () => false,
-    beforeReady() {},
-    onNotification() {},
-  },
-  rejectsBlocks: false,
+  onInternalError: () => "none",
+  onUnsolicitedError: () => false,
+  onFatal() {},
+  rejectsBlock: false,
   onInvalidMessage() {},
   onUnreplicatedCommit: () => false,
   shutdownError: () => false,
@@ -24,8 +24,6 @@ const quiet: ResponseEvents = {
   onRetryableError() {},
   onDrained() {},
   onCopyIn() {},
-  onBatchSplit() {},
-  onStatelessResponse() {},
 };
 
 test("an internal message is never inserted inside a server message", () => {
@@ -40,9 +38,9 @@ test("an internal message is never inserted inside a server message", () => {
   });
   const replies = new Responses(
     sink((bytes) => void seen.push(bytes.slice())),
-    quiet,
     new ClientTransaction(),
   );
+  const reader = new ResponseReader(replies, effects, { failed: () => true }, quiet);
   const link = replies.attach(
     nodeId(0),
     sink(() => {}),
@@ -54,10 +52,10 @@ test("an internal message is never inserted inside a server message", () => {
 
   replies.expect("Query", link, undefined);
   replies.sendAsync(notice);
-  replies.receive(link, new Uint8Array(row.subarray(0, 8)));
+  reader.receive(link, new Uint8Array(row.subarray(0, 8)));
   expect(replies.midMessage).toBe(true);
   replies.sendAsync(notice);
-  replies.receive(link, new Uint8Array(row.subarray(8)));
-  replies.receive(link, new Uint8Array(done));
+  reader.receive(link, new Uint8Array(row.subarray(8)));
+  reader.receive(link, new Uint8Array(done));
   expect(Buffer.concat(seen)).toEqual(Buffer.concat([notice, row, done, notice]));
 });

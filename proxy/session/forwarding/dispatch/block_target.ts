@@ -2,36 +2,14 @@
 
 import type { RouteReason } from "../../../../core/reports/view/route_reasons.ts";
 import { isPlainEnd } from "../../../../core/sql/analysis/transaction_end.ts";
-import type { ClientTransaction } from "../../../routing/client_transaction.ts";
 import { isReplayable, isReplayableOnPrimary } from "../../../routing/local_settings.ts";
 import { hasOneSnapshot } from "../../../routing/snapshot_routing.ts";
+import type { BlockLog } from "../../../transaction/block_log.ts";
+import type { BlockUse, Target } from "../../../transaction/block_use.ts";
+import type { ClientTransaction } from "../../../transaction/client_transaction.ts";
 import type { NodeLink } from "../../protocol/pending_response.ts";
-import type { StatementText } from "../../statements/peek_statement.ts";
-import type { BlockLog } from "./block_log.ts";
-import type { RequestShape } from "./request_shape.ts";
-
-export type BlockUse =
-  /** It runs by itself, outside the block. */
-  | "alone"
-  /** It leaves nothing that a move would lose. */
-  | "none"
-  /** It is repeated after a move. */
-  | "log"
-  /** It is repeated if the block changes its connection to the primary, which it cannot leave. */
-  | "set"
-  /** It reads, and may give up its table locks. */
-  | "read"
-  /** The block must stay on the primary. */
-  | "fix";
-
-export const isLogged = (use: BlockUse): boolean => use === "log" || use === "set";
-export const needsPrimary = (use: BlockUse): boolean => use === "fix" || use === "set";
-
-export type Target = {
-  readonly link: NodeLink;
-  readonly reason: RouteReason;
-  readonly use: BlockUse;
-};
+import type { StatementText } from "../../protocol/statement_text.ts";
+import type { RequestShape } from "../transactions/request_shape.ts";
 
 /** The state of an open block and of its session. */
 export interface BlockView {

@@ -1,16 +1,10 @@
 /** What a transaction block must repeat on another connection: its BEGIN, local settings and savepoints. */
 
-import type { StatementAnalysis } from "../../../../core/sql/analysis/statement_analysis.ts";
-import { FRONTEND } from "../../../../core/wire/codes.ts";
-import { HEADER_SIZE } from "../../../../core/wire/frame.ts";
-import type { ClientTransaction } from "../../../routing/client_transaction.ts";
-import { computesSettings } from "../../../routing/local_settings.ts";
-import { parseOf, runMessagesOf } from "../../protocol/internal_messages.ts";
-import { concatenated } from "../../protocol/partial_frame.ts";
-import type { PendingResponse } from "../../protocol/pending_response.ts";
-import type { StatementText } from "../../statements/peek_statement.ts";
-import { renamed } from "../../statements/shared_statements.ts";
-import type { Prepared } from "../../statements/statements.ts";
+import type { StatementAnalysis } from "../../core/sql/analysis/statement_analysis.ts";
+import { parseOf, runMessagesOf } from "../session/protocol/internal_messages.ts";
+import { concatenated } from "../session/protocol/partial_frame.ts";
+import type { PendingResponse } from "../session/protocol/pending_response.ts";
+import type { StatementText } from "../session/protocol/statement_text.ts";
 
 /** A block with more is fixed to the primary. */
 const ENTRIES_MAX = 16;
@@ -21,19 +15,9 @@ const DATABASE_ENCODING = "pg_catalog.getdatabaseencoding()";
 /** `messages` are a Parse, Bind and Execute of the unnamed statement. */
 export type LogEntry = StatementText & { readonly messages: Uint8Array };
 
-const [bindUnnamed, executeUnnamed] = runMessagesOf("") as [Uint8Array, Uint8Array];
-const runMessages = (sql: string) => concatenated([parseOf("", sql), bindUnnamed, executeUnnamed]);
-
-/** A BEGIN for a server on which the block must not write. */
-const readOnlyBegins = {
-  unknown: runMessages("BEGIN READ ONLY"),
-  read_committed: runMessages("BEGIN ISOLATION LEVEL READ COMMITTED READ ONLY"),
-  repeatable_read: runMessages("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY"),
-  serializable: runMessages("BEGIN READ ONLY"),
-} as const;
-
-export const readOnlyBegin = (isolation: ClientTransaction["isolation"]): Uint8Array =>
-  readOnlyBegins[isolation];
+/** The Bind and Execute of the unnamed statement. */
+export const runUnnamed = Buffer.concat(runMessagesOf(""));
+export const runMessages = (sql: string) => concatenated([parseOf("", sql), runUnnamed]);
 
 export class BlockLog {
   /** Its SQL is ASCII, so it has the same bytes in every client encoding. */
@@ -66,18 +50,18 @@ export class BlockLog {
   expect(
     entry: LogEntry,
     pending: PendingResponse,
-    onNoRows: (analysis: StatementAnalysis) => void,
+    { isComputed, onNoRows }: { readonly isComputed: boolean; onNoRows(): void },
   ): void {
     this.#count++;
     this.#size += entry.messages.length;
     const { analysis } = entry;
-    const isComputed = computesSettings(analysis);
+
     this.hasSavepoint ||= analysis.statement.kind === "transaction";
     this.hasComputedSettings ||= isComputed;
     pending.onSuccess = ({ hasNoRows }) => {
       if (!isComputed) this.entries.push(entry);
       else this.#addComputed(analysis, hasNoRows);
-      if (isComputed && hasNoRows) onNoRows(analysis);
+      if (isComputed && hasNoRows) onNoRows();
     };
   }
 
@@ -110,19 +94,4 @@ export class BlockLog {
     }
     this.#computed = undefined;
   }
-}
-
-/** The `messages` of an entry for this Query. The text keeps its bytes, since it is in the client's encoding. */
-export function replayOfQuery(query: Uint8Array): Uint8Array {
-  const parse = Buffer.alloc(query.length + 3); // adds an empty name and no parameter types
-  parse[0] = FRONTEND.Parse;
-  parse.writeInt32BE(parse.length - 1, 1);
-  parse.set(query.subarray(HEADER_SIZE), HEADER_SIZE + 1);
-  return concatenated([parse, bindUnnamed, executeUnnamed]);
-}
-
-/** The `messages` of an entry for this Bind. */
-export function replayOfBind({ message }: Prepared, bind: Uint8Array): Uint8Array {
-  const unnamed = renamed(renamed(bind, HEADER_SIZE, ""), HEADER_SIZE + 1, "");
-  return concatenated([renamed(message, HEADER_SIZE, ""), unnamed, executeUnnamed]);
 }

@@ -1,14 +1,17 @@
 /**
- * The client's transaction state, shared by all parts of a session. `reportedStatus` goes into the
+ * Owns the state of the client's transaction: what it has done, and in `block`, where it is open.
+ * `reportedStatus` goes into the
  * client's ReadyForQuery; `status` is used to route the next statement. They differ while a request
  * is in flight: `reportedStatus` changes first when a response is read, and last when BEGIN, COMMIT or
  * ROLLBACK is executed without a Sync.
  */
+
 import type { NodeId } from "../../core/base/state.ts";
 import type { StatementAnalysis, TransactionControl } from "../../core/sql/analysis/analyze.ts";
 import { isBegin, isChained, transactionEndOf } from "../../core/sql/analysis/transaction_end.ts";
 import type { TransactionStatus } from "../../core/wire/backend.ts";
 import { Serializable } from "./serializable.ts";
+import { TransactionBlock } from "./transaction_block.ts";
 
 type Isolation = "unknown" | "read_committed" | "repeatable_read" | "serializable";
 export type BeginModes = Extract<TransactionControl, { kind: "begin" }>;
@@ -18,27 +21,10 @@ interface Servers {
   readonly transactionStatus: TransactionStatus;
 }
 
-/** Where the client's transaction block is, when PostgreSQL replicates. */
-export interface BlockLocation {
-  /** Undefined while no server has the block. */
-  readonly node: NodeId | undefined;
-  /** Whether it could be rolled back now, and replayed on any server. */
-  readonly isMovable: boolean;
-  /** Like `isMovable`, but also true if it could only change its connection to the primary. */
-  readonly isReplayable?: boolean;
-  /** Whether it can move, and stays so after a read on the primary (`lazy_transactions`). */
-  readonly isLazy: boolean;
-  /** Whether it has begun to move for a statement that is not sent yet. */
-  readonly isMoving?: boolean;
-  /** Whether it can move, and its pool is stalled, so that it may have to be evicted. */
-  readonly mayBeEvicted?: boolean;
-}
-
-const noBlock: BlockLocation = { node: undefined, isMovable: false, isLazy: false };
-
 export class ClientTransaction {
   servers: Servers | undefined;
-  block = noBlock;
+  /** Unused in native replication, where every node has the block. */
+  readonly block: TransactionBlock = new TransactionBlock(this);
   /**
    * The status after the last completed statement. The fields below change
    * with it.
@@ -165,6 +151,7 @@ export class ClientTransaction {
 
   /** Continues a block that has run only what its log repeats, and reads. */
   inheritBlock(previous: ClientTransaction): void {
+    this.block.inherit(previous.block);
     this.status = previous.status;
     this.failed = previous.failed;
     this.wasOpen = true;

@@ -1,11 +1,11 @@
 import { beforeAll, expect, test } from "bun:test";
 import type { RouteReason } from "../../../../../core/reports/view/route_reasons.ts";
 import { StatementParser } from "../../../../../proxy/parser/parser.ts";
-import { ClientTransaction } from "../../../../../proxy/routing/client_transaction.ts";
-import { BlockLog } from "../../../../../proxy/session/forwarding/transactions/block_log.ts";
-import { targetInBlock } from "../../../../../proxy/session/forwarding/transactions/block_use.ts";
+import { targetInBlock } from "../../../../../proxy/session/forwarding/dispatch/block_target.ts";
 import type { RequestShape } from "../../../../../proxy/session/forwarding/transactions/request_shape.ts";
 import type { NodeLink } from "../../../../../proxy/session/protocol/pending_response.ts";
+import { BlockLog } from "../../../../../proxy/transaction/block_log.ts";
+import { ClientTransaction } from "../../../../../proxy/transaction/client_transaction.ts";
 
 let parser: StatementParser;
 beforeAll(async () => {
@@ -39,7 +39,7 @@ function targetOf(isMovable: boolean, sql: string, routedTo: Server, options: Op
   transaction.isolation = options.isolation ?? "read_committed";
   transaction.readOnlyTransaction = options.isReadOnly === true;
   transaction.mayBlockMigration = options.hasLocks === true;
-  transaction.block = { node: undefined, isMovable, isLazy: options.isLazy === true };
+  Object.assign(transaction, { block: { isMovable, isLazy: options.isLazy === true } });
   const target = targetInBlock(
     { ...text(sql), link: links[routedTo], reason, shape, size },
     {
