@@ -5,6 +5,14 @@ import { dirname, join } from "node:path";
 
 const ROOT = join(import.meta.dir, "..");
 
+/** From the state of a forwarding session, through the steps of a request in reverse, to its entry points. */
+const FORWARDING = `queue connections transactions prepared
+  settle send acquire route admit fast_path classify
+  responses/* .`
+  .split(/\s+/)
+  .map((name) => join("session/forwarding", name))
+  .join(" ");
+
 /**
  * The layers of each top-level folder, lowest first. A layer may import those before it.
  * "." is the top-level folder itself; "name/*" is one layer with its direct subfolders.
@@ -12,9 +20,9 @@ const ROOT = join(import.meta.dir, "..");
 const LAYERS: Record<string, string> = {
   core: `base wire sql/syntax sql/rewrite sql/analysis/code sql/analysis log auth config/*
     failover/* reports/* pcp move`,
-  proxy: `util transport/* parser stats server/* auth/* failover/* routing/* catalog/* query_cache
-    session/protocol session/statements session/router session/query_cache session/handler
-    session/forwarding/* session/native/* session
+  proxy: `util transport/* session/protocol transaction parser stats server/* auth/* failover/*
+    routing/* catalog/* query_cache session/statements session/router session/query_cache
+    session/handler ${FORWARDING} session/native/* session
     pool pool/slots auto_prepare isolation/* pool/shared/* client/* engine workers`,
   pcp: `. http http/page`,
   watchdog: `protocol election lifecheck network host etcd .`,

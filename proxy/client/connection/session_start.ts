@@ -16,7 +16,7 @@ import { openBackend } from "../../server/backend_login.ts";
 import { queryRows } from "../../server/backend_query.ts";
 import { cancelOn } from "../../server/cancel_keys.ts";
 import { resetQueriesOf } from "../../server/reset_queries.ts";
-import type { FencedReadsDeps } from "../../session/forwarding/dispatch/fenced_reads.ts";
+import type { FencedReadsDeps } from "../../session/forwarding/route/fenced_reads.ts";
 import type { ReplicationPorts, SessionPorts } from "../../session/handler/ports.ts";
 import type { NodeLink } from "../../session/protocol/pending_response.ts";
 import type { CacheDeps } from "../../session/query_cache/session_cache.ts";

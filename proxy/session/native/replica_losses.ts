@@ -4,7 +4,7 @@
  * miss later writes.
  */
 import { isLive } from "../../../core/base/state.ts";
-import { connectionLost } from "../forwarding/failover/lost_server.ts";
+import { connectionLost } from "../forwarding/responses/failover/lost_server.ts";
 import type { Replica } from "./replica.ts";
 import type { ReplicaGroup } from "./replica_group.ts";
 import type { ReplicaGroupHost } from "./scripts.ts";

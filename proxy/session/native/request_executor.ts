@@ -4,7 +4,7 @@
  */
 
 import { isChained, transactionEndOf } from "../../../core/sql/analysis/transaction_end.ts";
-import { connectionLost } from "../forwarding/failover/lost_server.ts";
+import { connectionLost } from "../forwarding/responses/failover/lost_server.ts";
 import { beginsTransaction } from "../protocol/effects.ts";
 import { cancelled } from "../protocol/messages.ts";
 import { IDLE, IN_TRANSACTION } from "../protocol/pending_response.ts";

@@ -12,14 +12,14 @@ import type { TransactionBlock } from "../../../transaction/transaction_block.ts
 import { maySetTransactionMode } from "../../protocol/effects.ts";
 import type { NodeLink } from "../../protocol/pending_response.ts";
 import type { StatementText } from "../../protocol/statement_text.ts";
-import type { SessionNodes } from "../dispatch/nodes.ts";
-import type { Rejections } from "../dispatch/rejections.ts";
-import type { Segment } from "../extended/segment.ts";
-import type { InternalQueries } from "../internal_queries/internal_queries.ts";
-import type { InternalWait } from "../responses/internal_wait.ts";
-import type { SessionCore } from "../session_core.ts";
+import type { InternalQueries } from "../connections/internal_queries.ts";
+import type { SessionNodes } from "../connections/nodes.ts";
+import type { InternalWait } from "../queue/internal_wait.ts";
+import type { Segment } from "../queue/segment.ts";
+import type { SessionCore } from "../queue/session_core.ts";
 import type { Follower } from "../transactions/block_replay.ts";
 import { mayFollowReplay } from "../transactions/block_replay.ts";
+import type { Rejections } from "../transactions/rejections.ts";
 import type { TransactionManager } from "../transactions/transaction_manager.ts";
 
 type AcquisitionContext = Pick<

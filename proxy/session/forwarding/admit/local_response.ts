@@ -1,5 +1,5 @@
 /** Responds to a message of the extended protocol that needs no server. Returns false if it must wait. */
-import type { SessionCore } from "../session_core.ts";
+import type { SessionCore } from "../queue/session_core.ts";
 
 export function respond(
   session: Pick<SessionCore, "responses" | "waitDrained">,

@@ -8,7 +8,7 @@ import { beginComplete } from "../../protocol/effects.ts";
 import { bindComplete, noData, parseComplete, readyWith, text } from "../../protocol/messages.ts";
 import { IN_TRANSACTION } from "../../protocol/pending_response.ts";
 import type { StatementRequest } from "../../protocol/statement_request.ts";
-import { hasNoValues } from "../transactions/request_shape.ts";
+import { hasNoValues } from "../route/request_shape.ts";
 
 /** Common to all requests of one pattern. */
 type RequestInfo = {

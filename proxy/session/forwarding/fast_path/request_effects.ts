@@ -4,9 +4,9 @@ import type { TransactionBlock } from "../../../transaction/transaction_block.ts
 import { hasPlan } from "../../protocol/effects.ts";
 import { endsTransaction } from "../../protocol/transaction_ends.ts";
 import { Portal } from "../../statements/statements.ts";
-import type { SessionNodes } from "../dispatch/nodes.ts";
-import type { ResponseEffects } from "../responses/response_effects.ts";
-import type { SessionCore } from "../session_core.ts";
+import type { SessionNodes } from "../connections/nodes.ts";
+import type { SessionCore } from "../queue/session_core.ts";
+import type { ResponseEffects } from "../settle/response_effects.ts";
 import type { StatementBatch } from "./fast_path_cache.ts";
 import type { StatelessRequest } from "./stateless_request.ts";
 

@@ -19,18 +19,13 @@ import {
 import { parametersByName } from "../../statements/parameters.ts";
 import type { SharedStatement } from "../../statements/shared_statements.ts";
 import type { Prepared } from "../../statements/statements.ts";
-import type { SessionNodes } from "../dispatch/nodes.ts";
-import type { Rejections } from "../dispatch/rejections.ts";
-import type { Segment } from "../extended/segment.ts";
-import type { InternalQueriesContext } from "../internal_queries/internal_queries.ts";
-import { queryMarker } from "../internal_queries/internal_queries.ts";
-import {
-  sendClose,
-  sendDescribe,
-  sendFlushOrSync,
-  sendSync,
-} from "../internal_queries/internal_sends.ts";
-import type { SessionCore } from "../session_core.ts";
+import type { InternalQueriesContext } from "../connections/internal_queries.ts";
+import { queryMarker } from "../connections/internal_queries.ts";
+import type { SessionNodes } from "../connections/nodes.ts";
+import { sendClose, sendDescribe, sendFlushOrSync, sendSync } from "../queue/internal_sends.ts";
+import type { Segment } from "../queue/segment.ts";
+import type { SessionCore } from "../queue/session_core.ts";
+import type { Rejections } from "../transactions/rejections.ts";
 import { expectedColumns } from "./prepared_columns.ts";
 import type { Repreparer } from "./repreparer.ts";
 import type { SharedCopiesContext } from "./shared_copies.ts";

@@ -18,8 +18,8 @@ import {
 } from "../../statements/columns.ts";
 import { infersTypes, parametersOf } from "../../statements/parameters.ts";
 import type { Prepared } from "../../statements/statements.ts";
-import { DescribedParse } from "../responses/subjects.ts";
-import type { SessionCore } from "../session_core.ts";
+import type { SessionCore } from "../queue/session_core.ts";
+import { DescribedParse } from "../queue/subjects.ts";
 
 export type DescriptionsContext = Pick<
   SessionCore,

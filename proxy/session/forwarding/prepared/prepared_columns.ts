@@ -16,12 +16,12 @@ import {
   mayChangeColumns,
 } from "../../statements/columns.ts";
 import type { Prepared } from "../../statements/statements.ts";
-import type { SessionNodes } from "../dispatch/nodes.ts";
-import type { InternalQueriesContext } from "../internal_queries/internal_queries.ts";
-import { queryMarker } from "../internal_queries/internal_queries.ts";
-import { sendClose, sendDescribe, sendFlushOrSync } from "../internal_queries/internal_sends.ts";
-import { AWAITED } from "../responses/subjects.ts";
-import type { SessionCore } from "../session_core.ts";
+import type { InternalQueriesContext } from "../connections/internal_queries.ts";
+import { queryMarker } from "../connections/internal_queries.ts";
+import type { SessionNodes } from "../connections/nodes.ts";
+import { sendClose, sendDescribe, sendFlushOrSync } from "../queue/internal_sends.ts";
+import type { SessionCore } from "../queue/session_core.ts";
+import { AWAITED } from "../queue/subjects.ts";
 
 export type PreparedColumnsContext = Pick<SessionCore, "ports" | "router" | "responses"> &
   InternalQueriesContext & {

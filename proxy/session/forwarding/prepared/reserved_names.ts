@@ -5,7 +5,7 @@
 
 import { bindOf, closeOf, INTERNAL_NAME, parseOf } from "../../protocol/internal_messages.ts";
 import { type NodeLink, noLinks } from "../../protocol/pending_response.ts";
-import { type Sender, sendClose } from "../internal_queries/internal_sends.ts";
+import { type Sender, sendClose } from "../queue/internal_sends.ts";
 
 const empty: readonly never[] = [];
 

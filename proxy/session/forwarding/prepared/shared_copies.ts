@@ -6,7 +6,7 @@ import { areSameColumns } from "../../statements/columns.ts";
 import { canUseCopy, needsCustomPlan } from "../../statements/shared_statements.ts";
 import type { StatementCopy } from "../../statements/statement_cache.ts";
 import type { Prepared } from "../../statements/statements.ts";
-import type { SessionCore } from "../session_core.ts";
+import type { SessionCore } from "../queue/session_core.ts";
 
 export type SharedCopiesContext = Pick<SessionCore, "ports" | "router" | "responses">;
 

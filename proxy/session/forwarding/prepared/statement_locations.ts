@@ -14,12 +14,12 @@ import { type NodeLink, noLinks, type PendingResponse } from "../../protocol/pen
 import { namesUsed } from "../../statements/names_used.ts";
 import type { StatementRegistry } from "../../statements/statement_registry.ts";
 import type { Prepared } from "../../statements/statements.ts";
-import type { SessionNodes } from "../dispatch/nodes.ts";
-import type { Segment } from "../extended/segment.ts";
-import type { InternalQueries } from "../internal_queries/internal_queries.ts";
-import { sendClose, sendFlushOrSync, sendSync } from "../internal_queries/internal_sends.ts";
-import { AWAITED, BEFORE_QUERY } from "../responses/subjects.ts";
-import type { SessionCore } from "../session_core.ts";
+import type { InternalQueries } from "../connections/internal_queries.ts";
+import type { SessionNodes } from "../connections/nodes.ts";
+import { sendClose, sendFlushOrSync, sendSync } from "../queue/internal_sends.ts";
+import type { Segment } from "../queue/segment.ts";
+import type { SessionCore } from "../queue/session_core.ts";
+import { AWAITED, BEFORE_QUERY } from "../queue/subjects.ts";
 import type { ColumnCheckContext } from "./column_check.ts";
 import { rejectChangedColumns } from "./column_check.ts";
 import type { PreparedColumnsContext } from "./prepared_columns.ts";

@@ -23,13 +23,19 @@ import {
   isStreamable,
   isValidHeader,
 } from "../../protocol/server_frames.ts";
-import { previewResponse } from "../failover/standby_errors.ts";
+import {
+  headOf,
+  ignoreSyncs,
+  markComplete,
+  skipToSync,
+  trackResponse,
+} from "../queue/node_queue.ts";
+import type { Responses } from "../queue/responses.ts";
+import { BUFFERED_BYTES_MAX, PENDING_MAX } from "../queue/responses.ts";
+import { REPLAY } from "../queue/subjects.ts";
+import type { ResponseEffects } from "../settle/response_effects.ts";
 import type { InternalErrorEffect, ResponseErrors } from "../settle/response_errors.ts";
-import { headOf, ignoreSyncs, markComplete, skipToSync, trackResponse } from "./node_queue.ts";
-import type { ResponseEffects } from "./response_effects.ts";
-import type { Responses } from "./responses.ts";
-import { BUFFERED_BYTES_MAX, PENDING_MAX } from "./responses.ts";
-import { REPLAY } from "./subjects.ts";
+import { previewResponse } from "./standby_errors.ts";
 
 /** Events of failover and retries, which in turn use the reader. They run while input is being scanned and must not call `receive`. */
 export interface ResponseEvents {

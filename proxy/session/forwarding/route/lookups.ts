@@ -9,8 +9,8 @@ import type { TransactionBlock } from "../../../transaction/transaction_block.ts
 import type { NodeLink } from "../../protocol/pending_response.ts";
 import { FAILED } from "../../protocol/pending_response.ts";
 import type { SessionRouter } from "../../router/router.ts";
-import type { InternalQueries } from "../internal_queries/internal_queries.ts";
-import type { SessionCore } from "../session_core.ts";
+import type { InternalQueries } from "../connections/internal_queries.ts";
+import type { SessionCore } from "../queue/session_core.ts";
 
 export type LookupsContext = Pick<
   SessionCore,

@@ -7,13 +7,13 @@ import { endsRequest, FORCED_ABORT } from "../../protocol/pending_response.ts";
 import { fieldOf, isBeforePortal, isCancellation, isFatal } from "../../protocol/server_frames.ts";
 import { withClientName } from "../../statements/shared_statements.ts";
 import { Portal } from "../../statements/statements.ts";
-import type { Rejections } from "../dispatch/rejections.ts";
-import type { Segment } from "../extended/segment.ts";
-import type { InternalQueries } from "../internal_queries/internal_queries.ts";
-import type { Subject } from "../responses/subjects.ts";
-import { AWAITED, BEFORE_QUERY, isQueryMarker, REPLAY, subjectOf } from "../responses/subjects.ts";
-import type { SessionCore } from "../session_core.ts";
-import type { CopyIn } from "../simple/copy_in.ts";
+import type { InternalQueries } from "../connections/internal_queries.ts";
+import type { CopyIn } from "../queue/copy_in.ts";
+import type { Segment } from "../queue/segment.ts";
+import type { SessionCore } from "../queue/session_core.ts";
+import type { Subject } from "../queue/subjects.ts";
+import { AWAITED, BEFORE_QUERY, isQueryMarker, REPLAY, subjectOf } from "../queue/subjects.ts";
+import type { Rejections } from "../transactions/rejections.ts";
 import type { TransactionManager } from "../transactions/transaction_manager.ts";
 
 type ResponseErrorsContext = Pick<

@@ -7,8 +7,8 @@ import { queryMessage } from "../../protocol/messages.ts";
 import { concatenated } from "../../protocol/partial_frame.ts";
 import type { NodeLink } from "../../protocol/pending_response.ts";
 import { IDLE, IN_TRANSACTION } from "../../protocol/pending_response.ts";
-import { MOVE, REPLAY } from "../responses/subjects.ts";
-import type { SessionCore } from "../session_core.ts";
+import type { SessionCore } from "../queue/session_core.ts";
+import { MOVE, REPLAY } from "../queue/subjects.ts";
 import { readOnlyBegin } from "./replay_messages.ts";
 
 export type BlockReplayContext = Pick<

@@ -12,8 +12,8 @@ import {
 import { HEADER_SIZE } from "../../../../core/wire/frame.ts";
 import { cstringEnd, text } from "../../protocol/messages.ts";
 import type { PendingResponse } from "../../protocol/pending_response.ts";
-import { MOVE } from "../responses/subjects.ts";
-import type { SessionCore } from "../session_core.ts";
+import type { SessionCore } from "../queue/session_core.ts";
+import { MOVE } from "../queue/subjects.ts";
 
 type LocalParametersContext = Pick<SessionCore, "cache" | "primaryLink" | "responses" | "router">;
 

@@ -5,7 +5,7 @@
 import { expect, test } from "bun:test";
 import type { StatementAnalysis } from "../../../../core/sql/analysis/analyze.ts";
 import { encodeFrontend } from "../../../../core/wire/frontend.ts";
-import { RecentParses } from "../../../../proxy/session/forwarding/fast_path/recent_parses.ts";
+import { RecentParses } from "../../../../proxy/session/forwarding/prepared/recent_parses.ts";
 import { requestKey } from "../../../../proxy/session/protocol/request_keys.ts";
 import { Prepared } from "../../../../proxy/session/statements/statements.ts";
 

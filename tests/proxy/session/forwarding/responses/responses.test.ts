@@ -1,9 +1,9 @@
 import { expect, test } from "bun:test";
 import { nodeId } from "../../../../../core/base/state.ts";
 import { noticeResponse } from "../../../../../core/wire/backend.ts";
+import { Responses } from "../../../../../proxy/session/forwarding/queue/responses.ts";
 import type { ResponseEvents } from "../../../../../proxy/session/forwarding/responses/response_reader.ts";
 import { ResponseReader } from "../../../../../proxy/session/forwarding/responses/response_reader.ts";
-import { Responses } from "../../../../../proxy/session/forwarding/responses/responses.ts";
 import { ClientTransaction } from "../../../../../proxy/transaction/client_transaction.ts";
 
 const effects = {
