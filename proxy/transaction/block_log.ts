@@ -55,7 +55,6 @@ export class BlockLog {
     this.#count++;
     this.#size += entry.messages.length;
     const { analysis } = entry;
-
     this.hasSavepoint ||= analysis.statement.kind === "transaction";
     this.hasComputedSettings ||= isComputed;
     pending.onSuccess = ({ hasNoRows }) => {

@@ -78,7 +78,7 @@ export class ForwardedRequests implements RequestHandler {
     return this.#parts.transactions.mayBeEvicted;
   }
 
-  get isPinnedToNode(): boolean {
+  get isBoundToNode(): boolean {
     const { block, primaryLink, responses, transaction } = this.#parts;
     const isBound = transaction.hasBegun && (!block.isMovable || block.link === primaryLink);
     const isUnderWay =
@@ -293,7 +293,6 @@ export class ForwardedRequests implements RequestHandler {
   nodesChanged(): void {
     this.catchUp();
     const { stream } = this.#parts;
-
     if (this.#parts.ended || !this.#parts.responses.empty || stream.isReading) return;
     // A drain may have been waiting for settings to be inspected.
     if (this.#parts.nodes.isPooled && !this.#parts.segment.isOpen) this.#parts.retiring?.drop();

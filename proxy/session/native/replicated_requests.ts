@@ -112,7 +112,7 @@ export class ReplicatedRequests implements RequestHandler, ClientMessages, Segme
     this.names.statements.locator = this.#segments.copies;
   }
 
-  get isPinnedToNode(): boolean {
+  get isBoundToNode(): boolean {
     return this.busy || this.group.inTransaction;
   }
 

@@ -80,7 +80,7 @@ export interface RoutingEngine {
 
 interface RoutedRequests {
   /** True while the primary has a transaction of the client, or an in-flight message may begin one. */
-  readonly isPinnedToNode: boolean;
+  readonly isBoundToNode: boolean;
   /** True in a block that has no connection to the primary. */
   readonly defersPrimary?: boolean;
   /** See `RoutingView.mayBeEvicted`. */
@@ -212,8 +212,8 @@ export class SessionRouter extends SqlDecoder {
     logChoice(this.#log, node);
   }
 
-  get isPinnedToNode(): boolean {
-    return this.requests?.isPinnedToNode ?? this.session.status !== "I";
+  get isBoundToNode(): boolean {
+    return this.requests?.isBoundToNode ?? this.session.status !== "I";
   }
 
   get transaction(): ClientTransaction {

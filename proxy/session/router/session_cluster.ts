@@ -11,7 +11,7 @@ import {
 
 interface RoutedClient {
   /** Whether the client is in a transaction, or a running message may begin one. */
-  readonly isPinnedToNode: boolean;
+  readonly isBoundToNode: boolean;
   readonly session: { readonly lostNodes: ReadonlySet<NodeId> };
 }
 
@@ -49,7 +49,7 @@ export class SessionCluster {
     const { primary } = this.state;
     const hasLostPrimary = primary !== undefined && this.#client.session.lostNodes.has(primary);
     if (awaitsPrimary && (moved || hasLostPrimary)) return this.state;
-    if (moved && this.#client.isPinnedToNode) return this.state;
+    if (moved && this.#client.isBoundToNode) return this.state;
     this.state = state;
     return state;
   }

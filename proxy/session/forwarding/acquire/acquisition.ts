@@ -28,7 +28,6 @@ type AcquisitionContext = Pick<
 > & {
   readonly block: TransactionBlock;
   readonly transactions: TransactionManager;
-
   readonly nodes: SessionNodes;
   readonly internalQueries: InternalQueries;
   readonly internalWait: InternalWait;

@@ -60,7 +60,6 @@ type BlockControlContext = Pick<
   readonly acquisition: Acquisition;
   readonly transactions: TransactionManager;
   readonly rejections: Rejections;
-
   readonly segment: Segment;
 };
 
@@ -142,7 +141,6 @@ export class BlockControl {
 
     const defaults = this.#readCommittedDefaults(begin.analysis);
     if (defaults === "pending") return false;
-
     return this.#respond(begin, bytes, at, end, () => {
       const isLazy = defaults !== undefined && session.ports.leases?.hasLazyTransactions === true;
       transactions.declare(begin, isLazy ? defaults : undefined, rejections.deferredError);
@@ -150,7 +148,6 @@ export class BlockControl {
       this.#recordSuccess(begin.analysis);
       if (!isLazy) this.startTimer();
       if (defaults !== undefined) transaction.setModes("read committed", undefined);
-
       return beginComplete(begin.analysis);
     });
   }

@@ -28,7 +28,6 @@ type CachedResponsesContext = Pick<
 > &
   LookupsContext & {
     readonly nodes: SessionNodes;
-
     readonly block: TransactionBlock;
     readonly copyIn: CopyIn;
     readonly locations: StatementLocations;

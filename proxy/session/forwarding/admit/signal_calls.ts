@@ -176,7 +176,6 @@ export class SignalCalls {
         kind: "done",
         isSent: isSent === true,
       }));
-
     return progress;
   }
 

@@ -37,7 +37,6 @@ type ClientClosesContext = Pick<
  */
 export function handleClose(
   session: ClientClosesContext,
-
   bytes: Uint8Array,
   at: number,
   end: number,

@@ -39,7 +39,6 @@ type ClientDescribesContext = Pick<
 /** Returns false when the message must wait. */
 export function handleDescribe(
   session: ClientDescribesContext,
-
   bytes: Uint8Array,
   at: number,
   end: number,
@@ -58,7 +57,6 @@ export function handleDescribe(
 
 function describe(
   session: ClientDescribesContext,
-
   { statement, portal, name, kind }: Named,
   bytes: Uint8Array,
   at: number,
@@ -104,7 +102,6 @@ function describe(
 /** No Parse has made a statement of this name, but SQL's PREPARE may have. */
 function describeBySql(
   session: ClientDescribesContext,
-
   name: string,
   at: number,
   end: number,
@@ -132,7 +129,6 @@ function describeBySql(
 
 function send(
   session: ClientDescribesContext,
-
   subject: Prepared | Portal,
   link: NodeLink,
   bytes: Uint8Array,

@@ -151,7 +151,6 @@ export class ClientParses {
     if (isTaken && existing.shared !== undefined && !session.responses.empty)
       return session.waitDrained();
     const bySql = failed ? undefined : locations.preparedBySql(name);
-
     // Only a server with the name can report the duplicate.
     const holder = isTaken ? this.#linkForDuplicate(existing) : bySql;
     const routed = holder ? undefined : placement.route(parsed, "Parse", stateless !== undefined);
@@ -271,8 +270,7 @@ export class ClientParses {
 
   /**
    * Whether the statement may be re-prepared on another connection, which requires its description.
-   * Stateless requests are exempt: a client that sends Parse with its Bind is assumed to do so
-   * every time.
+   * A stateless request never needs one: its client sends the Parse with each Bind.
    */
   #needsDescribe(
     statement: Prepared,

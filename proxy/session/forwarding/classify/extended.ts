@@ -76,7 +76,6 @@ type ExtendedContext = Pick<
     readonly transactions: TransactionManager;
     readonly placement: Placement;
     readonly executions: Executions;
-
     readonly learner: RouteLearner;
     readonly segment: Segment;
     readonly copyIn: CopyIn;

@@ -74,7 +74,6 @@ type SimpleQueriesContext = Pick<
     readonly placement: Placement;
     readonly executions: Executions;
     readonly rejections: Rejections;
-
     readonly learner: RouteLearner;
     readonly locations: StatementLocations;
     readonly reserved: ReservedNames;

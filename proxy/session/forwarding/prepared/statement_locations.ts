@@ -37,7 +37,6 @@ export type StatementLocationsContext = Pick<
     readonly internalQueries: InternalQueries;
     readonly repreparer: Repreparer;
     readonly reserved: ReservedNames;
-
     readonly segment: Segment;
   };
 

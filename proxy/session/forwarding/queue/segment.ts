@@ -55,7 +55,7 @@ export class Segment {
   epoch = 0;
   /** The segment has failed, so messages are ignored until Sync. */
   #discarding = false;
-  /** Whether the primary has executed a statement, which pins the rest of the segment to it. */
+  /** Whether the primary has executed a statement, so that the rest of the segment stays there. */
   #hasRunOnPrimary = false;
   #standbyWork: StandbyWork = "nothing";
   /**

@@ -13,11 +13,7 @@ type ReadBalancingContext = Pick<SessionCore, "ports" | "router" | "responses" |
  * one node, so a change never costs a round trip. Returns whether the node has changed. The caller
  * must ensure that the client is idle and outside a transaction.
  */
-export function balanceReads(
-  session: ReadBalancingContext,
-
-  isWaiting = false,
-): boolean {
+export function balanceReads(session: ReadBalancingContext, isWaiting = false): boolean {
   const { ports, router, segment, transaction } = session;
   if (transaction.hasBegun || segment.isOpen) return false;
   const loads = ports.leases?.loads;
@@ -28,7 +24,6 @@ export function balanceReads(
   // In another queue the read would lose its position, and restart query_wait_timeout.
   if (isWaiting && loads.loadOf(to)?.isFull !== false) return false;
   router.switchReadNode(to);
-
   return true;
 }
 

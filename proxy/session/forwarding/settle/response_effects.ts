@@ -53,15 +53,12 @@ type ResponseEffectsContext = Pick<
   ParameterRestoreContext & {
     readonly parameters: LocalParameters;
     readonly nodes: SessionNodes;
-
     readonly transactions: TransactionManager;
-
     readonly recentParses: RecentParses;
     readonly descriptions: Descriptions;
     readonly locations: StatementLocations;
     readonly repreparer: Repreparer;
     readonly settings: NodeSettings;
-
     readonly segment: Segment;
     readonly copyIn: CopyIn;
   };

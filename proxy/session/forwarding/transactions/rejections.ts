@@ -56,7 +56,6 @@ export class Rejections {
     const [type] = message;
     // A retry of the segment on another node would run this statement too.
     if (type !== FRONTEND.Query || segment.isOpen) retryBuffer.invalidate();
-
     // A later Bind must not find the previous unnamed statement.
     if (type === FRONTEND.Query || (type === FRONTEND.Parse && message[HEADER_SIZE] === 0))
       names.statements.delete("");

@@ -159,7 +159,6 @@ export class ConnectionLosses {
     );
     // Drivers send no ROLLBACK after a failed COMMIT, so it ends the block. In PostgreSQL only an
     // error of its Execute does that.
-
     const end = hadBlock ? pendingEnd(link) : [];
     for (const pending of end) {
       if (pending === end.at(-1)) pending.endsLostBlock = true;
