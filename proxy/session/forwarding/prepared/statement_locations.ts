@@ -63,6 +63,10 @@ export class StatementLocations {
     this.mayDefineNames ||= mayPrepare(analysis);
   }
 
+  onAllExecuted(): void {
+    this.mayDefineNames = false;
+  }
+
   /** Call for each Query, even if no server receives it. */
   onQuery(analysis: StatementAnalysis): void {
     this.onExecute(analysis);
@@ -245,7 +249,6 @@ export class StatementLocations {
    * is no longer internal was deallocated by the server.
    */
   onDrained(): void {
-    this.mayDefineNames = false;
     this.#lazyColumns?.onDrained();
     const names = this.#internalNames;
     if (names === undefined) return;
