@@ -15,8 +15,10 @@ import {
   syncMessage,
 } from "../../session/protocol/internal_messages.ts";
 import { latin1Text, readyWith } from "../../session/protocol/messages.ts";
-import { concatenated } from "../../session/protocol/partial_frame.ts";
+import { concatenated, noBytes } from "../../session/protocol/partial_frame.ts";
 import { IDLE, IN_TRANSACTION } from "../../session/protocol/pending_response.ts";
+import { isSimpleRequest } from "../../session/protocol/request_boundaries.ts";
+import { type FilterAction, ResponseFilter } from "../../session/protocol/response_filter.ts";
 import { fieldOf, int32 } from "../../session/protocol/server_frames.ts";
 
 /** Named, since the client may still use its unnamed statement. */
@@ -34,7 +36,6 @@ const prepareMessages = concatenated([
   ...[closeOf(SET_STATEMENT), parseOf(SET_STATEMENT, SET_ISOLATION), setMessages],
   ...[closeOf(STATEMENT), parseOf(STATEMENT, functionChecksumSql)],
 ]);
-const noBytes = new Uint8Array();
 const messageCache = new WeakMap<FunctionChecksum, Uint8Array>();
 
 function messagesOf(checksum: FunctionChecksum): Uint8Array {
@@ -68,7 +69,7 @@ type PendingCheck = {
 };
 
 /** One per connection. */
-export class CallCheck {
+export class CallCheck extends ResponseFilter {
   /** If true, all traffic must pass through `onSend` and `read`. */
   isActive = false;
   isPrepared = false;
@@ -81,14 +82,16 @@ export class CallCheck {
   #completedCount = 0;
   #isInSegment = false;
   #isLastSent = false;
-  /** Remaining bytes of the message being sent, and of the one being forwarded. */
+  /** Remaining bytes of the message being sent. */
   #sending = 0;
-  #passing = 0;
   readonly #pending: PendingCheck[] = [];
-  /** While a check's response is read: the end of the client's response, and its transaction status. */
-  #delayed: { readonly pieces: Uint8Array[]; readonly status: number } | undefined;
-  /** The beginning of a message that must be read whole. */
-  #partial: Uint8Array = noBytes;
+  /** While a check's response is read: the transaction status after the client's request. */
+  #clientStatus: number | undefined;
+  #delayed = noBytes;
+
+  get isFinished(): boolean {
+    return !this.isActive;
+  }
 
   get preparedCount(): number {
     return this.isPrepared ? 2 : 0;
@@ -101,7 +104,7 @@ export class CallCheck {
 
   /** Must be called between messages, while no ReadyForQuery is outstanding. */
   start(isInSegment: boolean): void {
-    if (!this.isActive) [this.#passing, this.#partial] = [0, noBytes];
+    if (!this.isActive) this.resetFraming();
     this.isActive = this.#canCount = true;
     this.#isInSegment = isInSegment;
     this.#sentCount = this.#completedCount = this.#sending = 0;
@@ -114,7 +117,8 @@ export class CallCheck {
     if (this.#pending.splice(0).length > 0) this.isPrepared = false;
     this.isActive = false;
     this.#result = "unknown";
-    this.#delayed = undefined;
+    this.#clientStatus = undefined;
+    this.#delayed = noBytes;
     return result;
   }
 
@@ -141,7 +145,7 @@ export class CallCheck {
   #onMessage(type: number | undefined): void {
     if (type === FRONTEND.Flush) return;
     this.#expireResult();
-    const isSimple = type === FRONTEND.Query || type === FRONTEND.FunctionCall;
+    const isSimple = isSimpleRequest(type);
     // After an error in the segment, the server would skip it.
     if (isSimple && this.#isInSegment) this.#canCount = false;
     this.#isInSegment = !isSimple && type !== FRONTEND.Sync;
@@ -167,61 +171,59 @@ export class CallCheck {
 
   // ---------------------------------------------------------------- from the server
 
-  /** Returns the session's bytes as one buffer, so that it can match a success response. */
-  read(chunk: Uint8Array): Uint8Array {
-    const bytes = this.#partial.length === 0 ? chunk : concatenated([this.#partial, chunk]);
-    const passed: Uint8Array[] = [];
-    let from = 0;
-    let at = this.#passing;
-    while (at + HEADER_SIZE <= bytes.length) {
-      const end = at + Math.max(HEADER_SIZE, 1 + int32(bytes, at + 1));
-      const isReady = bytes[at] === BACKEND.ReadyForQuery;
-      if ((isReady || this.#delayed !== undefined) && end > bytes.length) break;
-      if (this.#delayed !== undefined) {
-        this.#readResponse(bytes.subarray(at, end), passed);
-        from = end;
-      } else if (isReady && ++this.#completedCount === this.#pending[0]?.position) {
-        // The preceding messages are delayed too, which saves a write to the client.
-        this.#delayed = { pieces: [bytes.slice(from, at)], status: bytes[end - 1] ?? IDLE };
-        from = end;
-      }
-      at = end;
-    }
-    if (from < at) passed.push(bytes.subarray(from, at));
-    this.#passing = Math.max(0, at - bytes.length);
-    this.#partial = at < bytes.length ? bytes.slice(at) : noBytes;
-    return passed.length > 1 ? concatenated(passed) : (passed[0] ?? noBytes);
+  override read(chunk: Uint8Array): Uint8Array {
+    const checkCount = this.#pending.length;
+    const output = super.read(chunk);
+    const responses = this.#delayed.length === 0 ? output : concatenated([this.#delayed, output]);
+    // The end of the client's response waits for its ReadyForQuery, which saves a write.
+    const mustWait = this.#clientStatus !== undefined && this.#pending.length === checkCount;
+    this.#delayed = mustWait ? responses.slice() : noBytes;
+    return mustWait ? noBytes : responses;
   }
 
-  /** Adds the client's messages to `passed` when the response ends. */
-  #readResponse(message: Uint8Array, passed: Uint8Array[]): void {
-    const [check, delayed] = [this.#pending[0], this.#delayed];
-    if (check === undefined || delayed === undefined) return;
+  protected intercepts(type: number): boolean {
+    return type === BACKEND.ReadyForQuery || this.#clientStatus !== undefined;
+  }
+
+  protected onMessage(bytes: Uint8Array, at: number, end: number): FilterAction {
+    const check = this.#pending[0];
+    if (check !== undefined && this.#clientStatus !== undefined)
+      return this.#onCheckResponse(check, bytes.subarray(at, end));
+    if (++this.#completedCount !== check?.position) return "forward";
+    this.#clientStatus = bytes[end - 1];
+    return "hide";
+  }
+
+  /** The client's request is complete, although the connection ends. */
+  protected override onFatal(error: Uint8Array): Uint8Array {
+    const ready = readyWith(this.#clientStatus ?? IDLE);
+    this.#clientStatus = undefined;
+    return concatenated([ready, error]);
+  }
+
+  #onCheckResponse(check: PendingCheck, message: Uint8Array): FilterAction {
     switch (message[0]) {
       case BACKEND.DataRow:
         check.found = latin1Text(message, VALUE_OFFSET, message.length);
-        return;
-      case BACKEND.ParameterStatus:
-      case BACKEND.NotificationResponse:
-        delayed.pieces.push(message.slice());
-        return;
+        return "hide";
       case BACKEND.ErrorResponse:
         this.isPrepared = false;
         this.isDenied ||= fieldOf(message, "C") === INSUFFICIENT_PRIVILEGE;
-        if (fieldOf(message, "V") !== "ERROR") {
-          // The client's request is complete, although the connection ends.
-          passed.push(...delayed.pieces.splice(0), readyWith(delayed.status), message);
-        } else if (delayed.status === IN_TRANSACTION) delayed.pieces.push(message.slice());
-        return;
+        // It has aborted the client's transaction.
+        return this.#clientStatus === IN_TRANSACTION ? "forward" : "hide";
       case BACKEND.ReadyForQuery:
-        passed.push(...delayed.pieces, message);
         this.#onCompleted(check);
-        return;
+        return "forward";
+      case BACKEND.ParameterStatus:
+      case BACKEND.NotificationResponse:
+        return "forward";
+      default:
+        return "hide";
     }
   }
 
   #onCompleted({ found, expected }: PendingCheck): void {
-    this.#delayed = undefined;
+    this.#clientStatus = undefined;
     this.#pending.shift();
     if (found === undefined || this.#result === "changed") return;
     if (found !== expected) this.#result = "changed";

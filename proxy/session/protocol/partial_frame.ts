@@ -1,6 +1,8 @@
 import { copyOfChunk, countGarbage } from "../../transport/garbage.ts";
 import { BUFFERED_SIZE_MAX, LARGE_MESSAGE_SIZE } from "./messages.ts";
 
+export const noBytes: Uint8Array = new Uint8Array(0);
+
 /** Room for the short messages that usually follow, such as Execute and Sync. */
 const TRAILING_SIZE = 1024;
 
