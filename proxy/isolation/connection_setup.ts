@@ -213,12 +213,11 @@ export class ConnectionSetup {
     const checksum = callCheck.isActive && callCheck.onSend(bytes) && codeUse.dueChecksum;
     if (!checksum) return (pipelined ?? conn).send(bytes);
     const check = callCheck.add(checksum);
-    if (pipelined === undefined && bytes.length <= COPIED_SIZE_MAX)
-      return conn.send(concatenated([bytes, check]));
-    const isWritable = (pipelined ?? conn).send(bytes);
-    if (pipelined === undefined) return conn.send(check) && isWritable;
-    pipelined.sendInternal(check);
-    return isWritable;
+    if (pipelined !== undefined && pipelined.state !== "resolved")
+      return pipelined.send(bytes, check);
+    if (bytes.length <= COPIED_SIZE_MAX) return conn.send(concatenated([bytes, check]));
+    const isWritable = conn.send(bytes);
+    return conn.send(check) && isWritable;
   }
 
   /** Returns the bytes for the session, or undefined if the setup has failed. */
@@ -233,7 +232,7 @@ export class ConnectionSetup {
     const responses = pipelined === undefined ? chunk : pipelined.read(chunk);
     if (pipelined?.isFinished) {
       this.#endPipelined(connection, pipelined);
-      if (pipelined.state !== "done") {
+      if (pipelined.outcome !== "succeeded") {
         callCheck.stop();
         observer.onSetupFailed(pipelined.skipped);
         return undefined;
@@ -247,7 +246,7 @@ export class ConnectionSetup {
   #endPipelined(connection: ConnectionState, pipelined: PipelinedSetup): void {
     this.#pipelined = undefined;
     connection.endSetup(pipelined);
-    if (pipelined.state === "failed_in_transaction")
+    if (pipelined.outcome === "failed_in_transaction")
       this.#discards = ["ROLLBACK", ...this.#discards];
   }
 

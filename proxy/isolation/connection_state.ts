@@ -225,14 +225,14 @@ export class ConnectionState {
     this.#baseline = expected;
     // An unexpected report may mean that the server's defaults changed.
     const reports = new DeferredReports(backend, expected, () => reported.delete(settings));
-    return new PipelinedSetup(statements, backend.conn, reports, discards);
+    return new PipelinedSetup([...statements, ...discards], backend.conn, reports);
   }
 
   /** Called when the setup has finished or will not be sent. */
-  endSetup({ state }: PipelinedSetup): void {
+  endSetup({ state, outcome }: PipelinedSetup): void {
     const previous = this.#previous ?? this.#settings;
     this.#previous = undefined;
-    if (state === "done") {
+    if (outcome === "succeeded") {
       if (this.#unlisted === "foreign") this.#unlisted = "none";
       return;
     }

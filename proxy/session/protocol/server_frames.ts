@@ -35,6 +35,12 @@ export function isStreamable(type: number): boolean {
   );
 }
 
+/** Whether the server may send this message at any time (manual: "Asynchronous Operations"). */
+export const isAsynchronous = (type: number): boolean =>
+  type === BACKEND.NoticeResponse ||
+  type === BACKEND.ParameterStatus ||
+  type === BACKEND.NotificationResponse;
+
 /** End offset of the run of complete messages of this type that starts at `from`. */
 export function endOfSeries(bytes: Uint8Array, from: number, type: number): number {
   const end = bytes.length;

@@ -8,13 +8,14 @@ import { internParameters } from "../../../../proxy/server/reported_parameters.t
 import { flushMessage, parseOf } from "../../../../proxy/session/protocol/internal_messages.ts";
 import { parameterStatus } from "../../../core/wire/messages.ts";
 import { query, sync } from "../../../golden/model/model_scripts.ts";
+import { backend, readInChunks } from "../../session/protocol/message_letters.ts";
 
 const zone = (value: string) => parameterStatus("TimeZone", value);
 const complete = (tag: string) => encodeBackend({ kind: "CommandComplete", tag });
 const ready = (status: "I" | "E") => encodeBackend({ kind: "ReadyForQuery", status });
 const error = (severity: "ERROR" | "FATAL") =>
   errorResponse({ severity, code: "57014", message: "no" });
-const committed = ["BEGIN", "SET", "COMMIT"].map(complete);
+const committed = ["BEGIN", "SET", "COMMIT"].flatMap((tag) => [...backend("12"), complete(tag)]);
 const confirmed = [...committed, encodeBackend({ kind: "CloseComplete" })];
 const OWN = "PBEPBEPBEC";
 
@@ -34,18 +35,10 @@ function fixture() {
     expected,
     () => {},
   );
-  const leading = new PipelinedSetup(["SET timezone TO 'CET'"], { send }, reports);
-  /** Each chunk is overwritten after its call, as a transport does. */
-  const response = (messages: readonly Uint8Array[], size = 10_000) => {
-    const [all, passed] = [Buffer.concat(messages), [] as Uint8Array[]];
-    for (let at = 0; at < all.length; at += size) {
-      const chunk = new Uint8Array(all.subarray(at, at + size));
-      passed.push((leading.isFinished ? chunk : leading.read(chunk)).slice());
-      chunk.fill(0);
-    }
-    return Buffer.concat(passed);
-  };
-  return { leading, response, sent: () => String.fromCharCode(...types.splice(0)) };
+  const setup = new PipelinedSetup(["SET timezone TO 'CET'"], { send }, reports);
+  const response = (messages: readonly Uint8Array[], size = 10_000) =>
+    readInChunks(setup, Buffer.concat(messages), size);
+  return { setup, response, sent: () => String.fromCharCode(...types.splice(0)) };
 }
 
 test.each([
@@ -57,21 +50,21 @@ test.each([
   (_, output, received) => {
     const around = (reports: Uint8Array[]) => [complete("DO"), ...reports, ready("I"), zone("GMT")];
     for (let size = 1; size < 120; size++) {
-      const { leading, response, sent } = fixture();
-      leading.send(query("DO"));
+      const { setup, response, sent } = fixture();
+      setup.send(query("DO"));
       expect(sent()).toBe(`${OWN}Q`);
       expect(response([...confirmed, ...around(output)], size)).toEqual(
         Buffer.concat(around(received)),
       );
-      expect(leading.state).toBe("done");
+      expect(setup.outcome).toBe("succeeded");
     }
   },
 );
 
 test("messages after the first Sync wait until the settings are confirmed", () => {
-  const { leading, response, sent } = fixture();
+  const { setup, response, sent } = fixture();
   for (const bytes of [flushMessage, parseOf("", "a"), Buffer.concat([sync, query("b")]), sync])
-    expect(leading.send(bytes)).toBe(true);
+    expect(setup.send(bytes)).toBe(true);
   response(committed);
   expect(sent()).toBe(`${OWN}PS`);
   response(confirmed.slice(-1));
@@ -79,11 +72,11 @@ test("messages after the first Sync wait until the settings are confirmed", () =
 });
 
 test("a long message waits and pauses its client", () => {
-  const { leading, response, sent } = fixture();
-  expect(leading.send(query("x".repeat(100_000)))).toBe(false);
-  expect([sent(), leading.takeDrain()]).toEqual([`${OWN}H`, false]);
+  const { setup, response, sent } = fixture();
+  expect(setup.send(query("x".repeat(100_000)))).toBe(false);
+  expect([sent(), setup.takeDrain()]).toEqual([`${OWN}H`, false]);
   response(confirmed);
-  expect([sent(), leading.takeDrain()]).toEqual(["Q", true]);
+  expect([sent(), setup.takeDrain()]).toEqual(["Q", true]);
 });
 
 test.each([
@@ -92,18 +85,32 @@ test.each([
 ])(
   "an error after the COMMIT leaves all client messages to be sent again (%#)",
   (messages, types) => {
-    const { leading, response, sent } = fixture();
-    leading.send(Buffer.concat(messages));
+    const { setup, response, sent } = fixture();
+    setup.send(Buffer.concat(messages));
     expect(response([...committed, error("ERROR")])).toHaveLength(0);
-    leading.send(query("later"));
+    setup.send(query("later"));
     expect(response([zone("CET"), ready("I")])).toHaveLength(0);
-    expect([sent(), leading.state]).toEqual([OWN + types, "failed"]);
-    expect(Buffer.concat(leading.skipped)).toEqual(Buffer.concat([...messages, query("later")]));
+    expect([sent(), setup.outcome]).toEqual([OWN + types, "failed"]);
+    expect(Buffer.concat(setup.skipped)).toEqual(Buffer.concat([...messages, query("later")]));
   },
 );
 
 test("the session gets the error with which the server terminates the connection", () => {
-  const { leading, response } = fixture();
-  leading.send(query("a"));
+  const { setup, response } = fixture();
+  setup.send(query("a"));
   expect(response([complete("BEGIN"), error("FATAL")], 3)).toEqual(Buffer.from(error("FATAL")));
+});
+
+test("the session gets neither the rows nor the notices of the setup", () => {
+  const { setup, response } = fixture();
+  setup.send(query("DO"));
+  const messages = [...backend("12NC 12DNC 12C 3"), complete("DO"), zone("CET"), ready("I")];
+  expect(response(messages)).toEqual(Buffer.concat([complete("DO"), ready("I")]));
+});
+
+test("an error within the block leaves it to be rolled back", () => {
+  const { setup, response } = fixture();
+  setup.send(Buffer.concat([parseOf("", "a"), sync]));
+  expect(response([...committed.slice(0, 5), error("ERROR"), ready("E")])).toHaveLength(0);
+  expect(setup.outcome).toBe("failed_in_transaction");
 });
