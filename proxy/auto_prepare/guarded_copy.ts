@@ -14,7 +14,7 @@ import {
   parseComplete,
   withPosition,
 } from "../session/protocol/messages.ts";
-import { concatenated } from "../session/protocol/partial_frame.ts";
+import { concatenated, noBytes } from "../session/protocol/partial_frame.ts";
 import { fieldOf } from "../session/protocol/server_frames.ts";
 import type { FunctionGuard, Guard } from "../session/statements/plan_approval.ts";
 import type { SharedStatement } from "../session/statements/shared_statements.ts";
@@ -65,7 +65,6 @@ export type Target = {
 const RESULT_TYPE_CHANGED = "0A000";
 const closedAndParsed = concatenated([closeComplete, parseComplete]);
 const parsedAndBound = concatenated([parseComplete, bindComplete]);
-const noBytes: Uint8Array = new Uint8Array();
 
 /** Undefined if the connection has no room for the statement and its guards. */
 export function substitutionFor(target: Target, use: Use): Substitution | undefined {
@@ -95,13 +94,12 @@ function reprepare(cache: StatementCache, statement: SharedStatement): Statement
 }
 
 class GuardedCopy implements Substitution {
-  readonly messages: Uint8Array;
+  readonly messages: Uint8Array[] = [];
   readonly replacedSize: number;
   responses = 0;
   readonly retryableAfter: number;
   readonly #target: Target;
   readonly #use: Use;
-  readonly #pieces: Uint8Array[] = [];
   /** Whether a Parse, or the session's record of one, replaces the connection's copy. */
   readonly #isDescribed: boolean;
   readonly #guardCopy: StatementCopy | undefined;
@@ -157,12 +155,11 @@ class GuardedCopy implements Substitution {
     }
     this.#releaseAt = this.responses;
     if (use.isInBlock) this.#addStep(releaseSavepoint);
-    if (use.kind === "query") this.#pieces.push(use.execution);
-    this.messages = concatenated(this.#pieces);
+    if (use.kind === "query") this.messages.push(use.execution);
   }
 
   #add(messages: Uint8Array, responses: number): void {
-    this.#pieces.push(messages);
+    this.messages.push(messages);
     this.responses += responses;
   }
 

@@ -48,17 +48,6 @@ export interface ClientHost {
   terminate(error: PgpoolError): void;
 }
 
-/** Carries a lease's traffic while a request may be retried, or its response must be rewritten. */
-export interface RequestGuard {
-  /** Whether client messages may still have to be sent or resent. */
-  readonly isUnconfirmed: boolean;
-  readonly isFinished: boolean;
-  /** Returns false for backpressure. */
-  send(bytes: Uint8Array): boolean;
-  /** Returns the bytes for the session. */
-  read(chunk: Uint8Array): Uint8Array;
-}
-
 /** The client's virtual connection to one server. */
 export interface ClientLease extends GuardingLease {
   readonly connection: ConnectionState | undefined;

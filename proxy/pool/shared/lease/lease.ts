@@ -18,7 +18,6 @@ import type {
   ClientHost,
   ClientLease,
   ClientState,
-  RequestGuard,
   ResponseObserver,
 } from "../../../isolation/client_state.ts";
 import { ConnectionSetup, type SetupObserver } from "../../../isolation/connection_setup.ts";
@@ -28,6 +27,7 @@ import type { SessionSettings } from "../../../server/session_settings.ts";
 import type { NodeStatementLabel } from "../../../session/handler/ports.ts";
 import { flushMessage } from "../../../session/protocol/internal_messages.ts";
 import { cancelled } from "../../../session/protocol/messages.ts";
+import type { PrefixedRequest } from "../../../session/protocol/prefixed_request.ts";
 import { type Conn, type ConnHandler, noopHandler } from "../../../transport/conn.ts";
 import type { Borrower } from "../borrower.ts";
 import type { ServerConnection } from "../connections/server_connection.ts";
@@ -98,7 +98,7 @@ export class Lease implements Conn, Borrower, ConnHandler, ClientLease, SetupObs
   readonly setup: ConnectionSetup;
   readonly affinity: Affinity;
   readonly currvalPin: CurrvalPin;
-  #guarded: RequestGuard | undefined;
+  #guarded: PrefixedRequest | undefined;
   #observer: ResponseObserver | undefined;
   /** Data buffered until a connection is acquired. */
   #unsent: Uint8Array[] | undefined;
@@ -443,6 +443,7 @@ export class Lease implements Conn, Borrower, ConnHandler, ClientLease, SetupObs
     const guarded = this.#guarded;
     const responses = guarded === undefined ? chunk : guarded.read(chunk);
     if (guarded?.isFinished === true) this.#guarded = undefined;
+    if (guarded?.takeDrain()) this.onDrain();
     if (this.#closed) this.end();
     else if (responses.length > 0) this.#forward(responses);
   }
@@ -483,7 +484,7 @@ export class Lease implements Conn, Borrower, ConnHandler, ClientLease, SetupObs
     return this.server !== undefined && !this.isBusy && this.#guarded === undefined;
   }
 
-  guard(request: RequestGuard): void {
+  guard(request: PrefixedRequest): void {
     this.#guarded = request;
   }
 
