@@ -8,7 +8,7 @@ import { type Fingerprint, fingerprintOf } from "../../core/sql/syntax/fingerpri
 import { forDisplay } from "../../core/wire/encodings.ts";
 import { Client } from "../client/connection/client.ts";
 import type { Borrower } from "../pool/shared/borrower.ts";
-import { Lease } from "../pool/shared/lease/lease.ts";
+import { LeaseBorrower } from "../pool/shared/lease/lease_borrower.ts";
 import { statementFingerprint } from "../stats/statement_stats.ts";
 import type { ClusterEngine } from "./cluster_engine.ts";
 
@@ -49,21 +49,22 @@ function* heldConnections(clusters: Iterable<ClusterEngine>) {
 }
 
 function holderOf(borrower: Borrower, budget: Budget): Holder {
-  if (!(borrower instanceof Lease && borrower.host instanceof Client) || borrower.isBusy)
-    return INTERNAL;
-  const { request, leases, source, recorder } = borrower.host;
-  const state = stateOf(borrower, borrower.host);
+  if (!(borrower instanceof LeaseBorrower) || borrower.status.isBusy) return INTERNAL;
+  const { host } = borrower.client;
+  if (!(host instanceof Client)) return INTERNAL;
+  const { request, leases, source, recorder } = host;
+  const state = stateOf(borrower, host);
   // The statement has not been sent yet, so the last recorded one is its predecessor.
   if (state === "active" && recorder.waits.isWaiting) return INTERNAL;
   // Outside a transaction, the last statement does not explain why the connection is held.
   const last =
     state === "pinned" || state === "idle"
       ? undefined
-      : lastFingerprint(borrower.host, borrower.node, budget);
+      : lastFingerprint(host, borrower.node, budget);
   return {
     state,
     pinReason: state === "pinned" ? (leases?.state.pinReason ?? "") : "",
-    hasOnlyRead: state === "idle_in_transaction" && couldBeLazy(borrower, borrower.host),
+    hasOnlyRead: state === "idle_in_transaction" && couldBeLazy(borrower, host),
     application: printableLine(
       source.changedApplicationName ?? forDisplay(request.applicationName),
       APPLICATION_LENGTH_MAX,
@@ -76,8 +77,9 @@ function holderOf(borrower: Borrower, budget: Budget): Holder {
 }
 
 /** An estimate: the router counts a local setting as a write, and ignores a use of `now()`. */
-function couldBeLazy(lease: Lease, { session, leases }: Client): boolean {
-  if (leases?.mode !== "transaction" || lease.isPinned || leases.hasLazyTransactions) return false;
+function couldBeLazy(borrower: LeaseBorrower, { session, leases }: Client): boolean {
+  if (leases?.mode !== "transaction" || borrower.isPinned || leases.hasLazyTransactions)
+    return false;
   const { written, isolation } = session.run(() => session.router.transaction) ?? {};
   const isReadCommitted = isolation === "read_committed" || isolation === "unknown";
   return !session.router.rules.replicates && written === "nothing" && isReadCommitted;
@@ -93,10 +95,10 @@ function lastFingerprint({ recorder, session }: Client, node: NodeId, budget: Bu
   return { id: "", query: fingerprintOf(recorder.lastOn(node) ?? "", false).query };
 }
 
-function stateOf(lease: Lease, { session, servers }: Client): HolderState {
-  if (lease.closed) return "abandoned";
+function stateOf(borrower: LeaseBorrower, { session, servers }: Client): HolderState {
+  if (borrower.status.isClosed) return "abandoned";
   if (servers.awaitsServer) return "waiting";
   if (session.busy) return "active";
   if (session.inTransaction) return "idle_in_transaction";
-  return lease.isPinned ? "pinned" : "idle";
+  return borrower.isPinned ? "pinned" : "idle";
 }

@@ -51,15 +51,13 @@ export interface ClientHost {
 /** The client's virtual connection to one server. */
 export interface ClientLease extends GuardingLease {
   readonly connection: ConnectionState | undefined;
-  /** Whether it is open, and neither holds nor awaits a connection. */
-  readonly isFree: boolean;
-  /** Whether internal queries are using the connection. */
-  readonly isBusy: boolean;
-  readonly isCleaning: boolean;
-  /** Called when a statement is sent. */
-  recordStatement(label: NodeStatementLabel, analysis: StatementAnalysis, sql: string): void;
-  /** Pins the acquired connection until it is closed. */
-  pin(reason: PinReason): void;
+  readonly status: {
+    /** Whether it is open, and neither holds nor awaits a connection. */
+    readonly isFree: boolean;
+    /** Whether internal queries are using the connection. */
+    readonly isBusy: boolean;
+    readonly isCleaning: boolean;
+  };
 }
 
 /** What this layer needs from the pool. */
@@ -70,6 +68,15 @@ export interface ClientConnections {
   readonly isWaiting: boolean;
   readonly listener: { readonly isShared: boolean } | undefined;
   leaseOf(node: NodeId): ClientLease | undefined;
+  /** Called when a statement is sent. */
+  onStatement(
+    node: NodeId,
+    label: NodeStatementLabel,
+    analysis: StatementAnalysis,
+    sql: string,
+  ): void;
+  /** Pins the acquired connection until it is closed. */
+  pin(node: NodeId, reason: PinReason): void;
   /** Whether the client keeps this connection even without session state. */
   retains(node: NodeId): boolean;
   poolOf(node: NodeId): {
@@ -210,9 +217,8 @@ export class ClientState implements PooledState {
     if (label === "Bind") return;
     if (this.deferredInspection && analysis.destination === "either" && !this.retains(node))
       this.deferredInspection.requestStandbyRead();
-    const lease = this.#connections.leaseOf(node);
-    const connection = lease?.connection;
-    lease?.recordStatement(label, analysis, sql);
+    const connection = this.connectionOf(node);
+    this.#connections.onStatement(node, label, analysis, sql);
     if (label !== "Parse" && mayDeallocateAll(analysis)) connection?.onDeallocateAll();
     const runsNow =
       label !== "Parse" && (analysis.prepares.length === 0 || analysis.multiStatement);
@@ -257,7 +263,7 @@ export class ClientState implements PooledState {
     this.compatibility.record(connection, analysis, sql);
     if (!selectsProcessId(analysis, sql)) return;
     this.hasSelectedPid = true;
-    this.leaseOf(node)?.pin("process_id");
+    this.#connections.pin(node, "process_id");
   }
 
   #recordCodeUse(
@@ -285,7 +291,7 @@ export class ClientState implements PooledState {
    */
   trackChanges(node: NodeId): NamedChanges | undefined {
     const [lease, link] = [this.#connections.leaseOf(node), this.host.activeSession?.linkTo(node)];
-    const connection = lease?.isBusy === false ? lease.connection : undefined;
+    const connection = lease?.status.isBusy === false ? lease.connection : undefined;
     if (connection === undefined || link === undefined) return undefined;
     return (
       connection.changes ??
@@ -392,7 +398,7 @@ export class ClientState implements PooledState {
   awaitsInspection(node: NodeId): boolean {
     if (this.isInspectionDue && this.retains(node)) return true;
     const lease = this.#connections.leaseOf(node);
-    if (this.#pendingInspection !== undefined && lease?.isCleaning) return true;
+    if (this.#pendingInspection !== undefined && lease?.status.isCleaning) return true;
     return this.needsInspection(node) && lease?.connection !== undefined;
   }
 
@@ -444,7 +450,7 @@ export class ClientState implements PooledState {
   /** Temporary objects pin their connection, so the last inspection has already checked for them. */
   get mayHaveTemporaries(): boolean {
     const { id, isQuiescent } = this.host.session.primaryLink;
-    if (this.#connections.leaseOf(id)?.isFree === true) return false;
+    if (this.#connections.leaseOf(id)?.status.isFree === true) return false;
     if (this.mode === "session" || !isQuiescent || this.awaitsInspection(id)) return true;
     return this.#tracker?.mayBePinnedByTemporaries(id) === true;
   }
@@ -490,7 +496,7 @@ export class ClientState implements PooledState {
   applyCachedSet(sql: string, analysis: StatementAnalysis): readonly Uint8Array[] | undefined {
     const connections = this.#connections;
     const { id } = this.host.session.primaryLink;
-    if (connections.leaseOf(id)?.isFree !== true || connections.isWaiting) return undefined;
+    if (connections.leaseOf(id)?.status.isFree !== true || connections.isWaiting) return undefined;
     const pooled = connections.poolOf(id).connections;
     const after = this.pool.nodeOf(id).settings.sets.get(sql, this);
     if (after === undefined || !isCacheableSet(analysis, sql, this.#startup)) return undefined;

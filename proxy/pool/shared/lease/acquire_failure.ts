@@ -7,7 +7,8 @@ import { reasonOf } from "../../../server/connection.ts";
 import { isDenied, sessionDenied, settingsDenied } from "../../../server/login_refused.ts";
 import type { Session } from "../../../session/session.ts";
 import { AcquireTimeout } from "../queue/acquire_errors.ts";
-import type { Lease, LeaseHost } from "./lease.ts";
+import type { Lease } from "./lease.ts";
+import type { LeaseHost } from "./lease_client.ts";
 
 export function onAcquireFailed(host: LeaseHost, lease: Lease, error: Error): void {
   const { session } = host;
@@ -34,7 +35,7 @@ export function onAcquireFailed(host: LeaseHost, lease: Lease, error: Error): vo
 export function leaveExhaustedStandby(session: Session, awaited: Lease): void {
   const link = session.currentLinks()[awaited.node];
   if (link === undefined || link === session.primaryLink) return;
-  awaited.cancelWait({ isRerouted: true });
+  awaited.borrower.cancelWait({ isRerouted: true });
   session.nodeLost(
     link,
     "its pool is exhausted, and other sessions may be waiting for this session",

@@ -9,12 +9,13 @@ import { isLive, type NodeId, primaryOrMain } from "../../../../core/base/state.
 import type { PoolMode } from "../../../../core/config/pool_modes.ts";
 import { standbyView } from "../../../../core/failover/servers/standby_target.ts";
 import type { StatementAnalysis } from "../../../../core/sql/analysis/analyze.ts";
+import { isBegin } from "../../../../core/sql/analysis/transaction_end.ts";
 import type { StartupRequest } from "../../../auth/startup.ts";
 import type { ClientConnections, ClientState } from "../../../isolation/client_state.ts";
-import { describePin } from "../../../isolation/pin_reason.ts";
+import { describePin, type PinReason } from "../../../isolation/pin_reason.ts";
 import type { PoolLoad, PoolLoads } from "../../../routing/adaptive_balance.ts";
 import type { Backend } from "../../../server/backend.ts";
-import type { PooledConnections } from "../../../session/handler/ports.ts";
+import type { NodeStatementLabel, PooledConnections } from "../../../session/handler/ports.ts";
 import { IDLE, type NodeLink } from "../../../session/protocol/pending_response.ts";
 import type { StatementText } from "../../../session/protocol/statement_text.ts";
 import type { Session } from "../../../session/session.ts";
@@ -25,8 +26,9 @@ import { QueuePosition } from "../queue/queue_position.ts";
 import type { ServerPool } from "../server_pool.ts";
 import type { LoginResult, PoolingEngine, UserPools } from "../user_pools.ts";
 import { leaveExhaustedStandby, onAcquireFailed } from "./acquire_failure.ts";
-import { Lease, type LeaseHost, type LeaseOwner } from "./lease.ts";
+import { Lease, type LeaseOwner } from "./lease.ts";
 import type { ReleasingClient } from "./lease_cleanup.ts";
+import type { LeaseHost } from "./lease_client.ts";
 import { release, tryFastRelease } from "./lease_release.ts";
 import { LeasedBackend } from "./leased_backend.ts";
 import { isUnbalanced, Rebalancing } from "./rebalancing.ts";
@@ -119,13 +121,14 @@ export class ClientLeases
   #releaseRetained(): void {
     const { id, isQuiescent, fatal } = this.host.session.primaryLink;
     const lease = this.#leases[id];
-    if (lease === undefined || lease.awaitsFirstResponse || !isQuiescent || fatal) return;
+    if (lease === undefined || lease.setup.isPipelined || !isQuiescent || fatal) return;
     this.#resettable = lease;
-    if (!lease.isBusy) this.tryReset(lease);
+    if (!lease.status.isBusy) this.tryReset(lease);
   }
 
   tryReset(lease: Lease): boolean {
-    const { node, server } = lease;
+    const { node } = lease;
+    const { server } = lease.status;
     if (lease !== this.#resettable || server === undefined) return false;
     const { config } = this.pools.engine;
     if (!config.connection_cache) return false;
@@ -154,13 +157,12 @@ export class ClientLeases
   }
 
   serverOf(node: NodeId): ServerConnection | undefined {
-    return this.#leases[node]?.server;
+    return this.#leases[node]?.status.server;
   }
 
   /** Undefined during an internal query, after which another client may acquire the connection. */
   activeBackend(node: NodeId): Backend | undefined {
-    const lease = this.#leases[node];
-    return lease?.isBusy === false ? lease.server?.backend : undefined;
+    return this.#leases[node]?.status.readyServer?.backend;
   }
 
   get rejectsBlocks(): boolean {
@@ -203,9 +205,9 @@ export class ClientLeases
   acquire(link: NodeLink | undefined): boolean {
     const lease = link && this.#leases[link.id];
     const awaited = this.#awaited;
-    if (awaited !== lease) awaited?.cancelWait({ isRerouted: true });
+    if (awaited !== lease) awaited?.borrower.cancelWait({ isRerouted: true });
     if (lease?.acquire() !== false) return true;
-    if (lease.isWaiting) this.#onWait();
+    if (lease.status.isWaiting) this.#onWait();
     return false;
   }
 
@@ -213,7 +215,11 @@ export class ClientLeases
   #onWait(): void {
     const { state } = this;
     for (const lease of this.#leases) {
-      if (lease?.server === undefined || state.isPinned(lease.node) || this.retains(lease.node))
+      if (
+        lease?.status.server === undefined ||
+        state.isPinned(lease.node) ||
+        this.retains(lease.node)
+      )
         continue;
       queueMicrotask(this.onResponse.bind(this, undefined));
       return;
@@ -222,22 +228,24 @@ export class ClientLeases
 
   expedite(): void {
     const lease = this.#awaited;
-    lease?.pool.expedite(lease);
+    lease?.pool.expedite(lease.borrower);
   }
 
   wouldWait(node: NodeId): boolean {
     const lease = this.#leases[node];
-    return lease !== undefined && lease.server === undefined && lease.pool.capacity.wouldWait;
+    return (
+      lease !== undefined && lease.status.server === undefined && lease.pool.capacity.wouldWait
+    );
   }
 
   get loads(): PoolLoads | undefined {
-    for (const lease of this.#leases) if (lease?.server !== undefined) return undefined;
+    for (const lease of this.#leases) if (lease?.status.server !== undefined) return undefined;
     return this;
   }
 
   loadOf(node: NodeId): PoolLoad | undefined {
     const lease = this.#leases[node];
-    return lease?.closed === false && lease.pool.growth.probeAfterFailure()
+    return lease?.status.isClosed === false && lease.pool.growth.probeAfterFailure()
       ? lease.pool.capacity
       : undefined;
   }
@@ -246,20 +254,42 @@ export class ClientLeases
     const { isReplayable } = this.host.session.router.transaction.block;
     this.state.beforeStatement(analysis, sql, isAlone, isReplayable);
     for (const lease of this.#leases) {
-      if (lease?.server === undefined || lease.isBusy) continue;
+      const server = lease?.status.readyServer;
+      if (lease === undefined || server === undefined) continue;
       // A pipelined statement follows on the connection that was chosen and set up for another.
       const link =
-        lease.affinity.mustAcquireAgain(lease.server, analysis) && this.#idleLinkOf(lease);
+        lease.borrower.affinity.mustAcquireAgain(server, analysis) && this.#idleLinkOf(lease);
       if (link && link.queue.size > 0) return "wait";
       if (link) this.inspectNow();
     }
     // A connection that is still acquired may hold the client's own sequence state.
     const primary = this.#leases[this.host.session.primaryLink.id];
-    if (primary?.server === undefined && primary?.setup.readsCurrval(analysis)) {
-      primary.currvalPin.beforeCall();
-      if (primary.setup.beforeCurrval()) primary.affinity.clear();
+    if (primary?.status.server === undefined && primary?.setup.readsCurrval(analysis)) {
+      primary.borrower.currvalPin.beforeCall();
+      if (primary.setup.beforeCurrval()) primary.borrower.affinity.clear();
     }
     return undefined;
+  }
+
+  onStatement(
+    node: NodeId,
+    label: NodeStatementLabel,
+    analysis: StatementAnalysis,
+    sql: string,
+  ): void {
+    const lease = this.#leases[node];
+    if (lease === undefined) return;
+    if (isBegin(analysis.statement) || analysis.multiStatement) lease.setup.onBegin();
+    if (label === "Parse") return;
+    const action = lease.setup.onExecute(analysis, sql, lease.connection);
+    if (action === "pin") lease.borrower.currvalPin.expectCall();
+    else if (action === "unpin") lease.borrower.currvalPin.end();
+  }
+
+  pin(node: NodeId, reason: PinReason): void {
+    const lease = this.#leases[node];
+    if (lease?.status.server === undefined) return;
+    lease.pool.connections.pins.add(lease.status.server, { clientId: this.state.id, reason });
   }
 
   setBlock(staysMovable: boolean, log: readonly StatementText[] | undefined): void {
@@ -272,21 +302,20 @@ export class ClientLeases
 
   isCompatible({ id }: NodeLink): boolean {
     const lease = this.#leases[id];
-    if (lease?.server === undefined || lease.isBusy) return true;
-    return lease.affinity.mayStayOn(lease.server, lease.pool.now);
+    if (lease?.status.readyServer === undefined) return true;
+    return lease.borrower.affinity.mayStayOn(lease.status.readyServer, lease.pool.now);
   }
 
   conflictOn({ id }: NodeLink): PgpoolError | undefined {
-    const lease = this.#leases[id];
-    const connection = lease?.isBusy === false ? lease.connection : undefined;
+    const connection = this.#leases[id]?.status.readyServer?.state;
     return connection && this.state.conflictOn(connection);
   }
 
   /** Defined if the connection can be released once its pending responses have arrived. */
-  #idleLinkOf({ node, isPinned }: Lease): NodeLink | undefined {
+  #idleLinkOf({ node }: Lease): NodeLink | undefined {
     const { session } = this.host;
     const link = session.currentLinks()[node];
-    if (link === undefined || isPinned || this.retains(node)) return undefined;
+    if (link === undefined || this.state.isPinned(node) || this.retains(node)) return undefined;
     const isIdle =
       link.status === IDLE && !link.inSegment && session.router.transaction.status === "I";
     return isIdle ? link : undefined;
@@ -298,7 +327,7 @@ export class ClientLeases
   }
 
   discardSequenceValues(): void {
-    for (const lease of this.#leases) lease?.affinity.clear();
+    for (const lease of this.#leases) lease?.borrower.affinity.clear();
   }
 
   isHeld(node: NodeId): boolean {
@@ -306,7 +335,7 @@ export class ClientLeases
   }
 
   isFree(node: NodeId): boolean {
-    return this.#leases[node]?.isFree === true;
+    return this.#leases[node]?.status.isFree === true;
   }
 
   get mayMoveBlocks(): boolean {
@@ -324,12 +353,13 @@ export class ClientLeases
   isStalled(node: NodeId): boolean {
     const lease = this.#leases[node];
     if (lease?.pool.stalls.isActive !== true) return false;
-    return lease.server === undefined || lease.pool.stalls.owns(lease.server);
+    return lease.status.server === undefined || lease.pool.stalls.owns(lease.status.server);
   }
 
   /** Releases the connections of a cancelled statement. */
   cancelWait(): void {
-    for (const lease of this.#leases) if (lease?.hasUnsent === false) lease.cancelWait();
+    for (const lease of this.#leases)
+      if (lease?.status.hasUnsent === false) lease.borrower.cancelWait();
     this.onResponse();
   }
 
@@ -346,11 +376,11 @@ export class ClientLeases
    * Whether an internal query is applying or inspecting settings, which can also delay a statement.
    */
   get hasInternalWork(): boolean {
-    return this.#leases.some((lease) => lease?.isBusy);
+    return this.#leases.some((lease) => lease?.status.isBusy);
   }
 
   get #awaited(): Lease | undefined {
-    for (const lease of this.#leases) if (lease?.isWaiting) return lease;
+    for (const lease of this.#leases) if (lease?.status.isWaiting) return lease;
     return undefined;
   }
 
@@ -362,13 +392,13 @@ export class ClientLeases
     const { activeSession: session } = this.host;
     if (session === undefined) return;
     try {
-      const { server } = lease;
+      const { server } = lease.status;
       if (server !== undefined && session.primaryLink.id === lease.node)
         this.state.sendChangedParameters(session, server.state);
       // Only the general path can fail a statement on a connection that was the last resort.
       const isCompatible =
         lease.pool.openFailures.refusal === undefined ||
-        server?.compatibilityFor(lease) !== "incompatible";
+        server?.compatibilityFor(lease.borrower) !== "incompatible";
       if (server !== undefined && isCompatible && session.connectionAcquired(lease)) return;
       session.nodesChanged();
       this.#releaseIfIdle(); // the route may have changed
@@ -394,14 +424,16 @@ export class ClientLeases
   /** Whether statements wait for a connection that this client has. PAUSE waits for those only. */
   get blocksStatements(): boolean {
     return this.#leases.some(
-      (lease) => lease?.isAwaited && lease.pool.waiters.count > lease.pool.waiters.internalCount,
+      (lease) =>
+        lease?.borrower.isAwaited && lease.pool.waiters.count > lease.pool.waiters.internalCount,
     );
   }
 
   /** The nodes to which the client has a connection now. */
   get nodesInUse(): readonly NodeId[] {
     const nodes: NodeId[] = [];
-    for (const lease of this.#leases) if (lease?.server !== undefined) nodes.push(lease.node);
+    for (const lease of this.#leases)
+      if (lease?.status.server !== undefined) nodes.push(lease.node);
     return nodes;
   }
 
@@ -424,14 +456,15 @@ export class ClientLeases
     const awaited = this.#awaited;
     if (awaited?.pool.waiters.hasLongWait === true && this.serverOf(session.primaryLink.id))
       session.run(() => leaveExhaustedStandby(session, awaited));
-    if (awaited?.hasUnsent === false)
+    if (awaited?.status.hasUnsent === false)
       session.run(() => session.requests.rebalanceWaiting?.(awaited.node));
     if (session.busy) return;
     // A transaction may have to begin on a server that had no free connection.
     if (session.inTransaction) session.nodesChanged();
     else {
       for (const lease of this.#leases)
-        if (lease?.isAwaited && !lease.isBusy) this.state.retryUnreadable(lease.node);
+        if (lease?.borrower.isAwaited && !lease.status.isBusy)
+          this.state.retryUnreadable(lease.node);
       this.onResponse();
     }
   }
@@ -494,11 +527,12 @@ export class ClientLeases
     const { state } = this;
     const fencedNode = isMessageWaiting ? session.router.fence?.awaitedNode : undefined;
     for (const lease of this.#leases) {
-      if (lease?.server === undefined || lease.isBusy || lease.node === fencedNode) continue;
+      if (lease?.status.readyServer === undefined || lease.node === fencedNode) continue;
       const link = session.currentLinks()[lease.node];
       if (link === undefined) lease.end();
       else if (link.isQuiescent) {
-        if (session.primaryLink === link) state.onParametersForwarded(lease.server.state);
+        if (session.primaryLink === link)
+          state.onParametersForwarded(lease.status.readyServer.state);
         release(this, session, lease, link, isMessageWaiting);
       }
     }

@@ -72,12 +72,12 @@ export class LeaseCleanup {
   }
 
   async #run(mustInspect: boolean): Promise<void> {
-    this.#lease.beginCleaning();
+    this.#lease.status.phase = "cleaning";
     this.#server.backend.unsolicited = this.#unsolicited;
     this.#readsState = mustInspect || this.#listener !== undefined;
     if (this.#readsState) this.#session.onInternalQuery(this.#link);
     const outcome = await this.#clean(mustInspect).catch((error) => this.#onFailed(error));
-    this.#lease.endCleaning();
+    this.#lease.status.phase = "idle";
     this.#finish(outcome);
   }
 
@@ -90,7 +90,7 @@ export class LeaseCleanup {
       const isPrimary = client.host.activeSession?.primaryLink.id === node;
       await client.state.inspect(node, this.#server.state, isPrimary);
       // Buffered messages may refer to a statement that only this connection has.
-      if (this.#lease.hasUnsent) client.state.requireInspection(node);
+      if (this.#lease.status.hasUnsent) client.state.requireInspection(node);
       // The client may have reset startup parameters in a way that its SQL does not show.
       if (isPrimary && this.#mustKeep)
         await this.#server.state.applySettings(client.state.settings);
@@ -148,7 +148,7 @@ export class LeaseCleanup {
     this.#server.backend.unsolicited = undefined;
     // The server may be closing the connection, or be in the middle of a message.
     if (outcome === "release" && this.#unsolicited.length > 0) this.#server.markOutdated();
-    if (this.#lease.closed) this.#releaseClosedLease(outcome);
+    if (this.#lease.status.isClosed) this.#releaseClosedLease(outcome);
     else if (outcome === "keep") this.#returnToClient();
     else {
       this.#lease.release();
@@ -174,7 +174,8 @@ export class LeaseCleanup {
       this.#client.state.sendChangedParameters(this.#session, this.#server.state);
     if (this.#readsState && !this.#server.isOutdated)
       reportKeptSettings(this.#client, this.#session, this.#lease);
-    this.#lease.resumeServer(this.#unsolicited);
+    if (this.#lease.status.server !== undefined)
+      this.#lease.attach(this.#server, this.#unsolicited);
     this.#client.host.activeSession?.nodesChanged();
   }
 

@@ -15,7 +15,7 @@ export function release(
   link: NodeLink,
   isMessageWaiting: boolean,
 ): void {
-  const { server } = lease;
+  const { server } = lease.status;
   if (server === undefined) return;
   if (link.fatal)
     server.markOutdated(); // the server is closing this connection
@@ -24,7 +24,7 @@ export function release(
     if (!isMessageWaiting) return;
   }
   const isPrimary = session.primaryLink === link;
-  const change = lease.awaitsFirstResponse
+  const change = lease.setup.isPipelined
     ? "none"
     : client.state.takeChange(lease.node, server.state, isPrimary, !isMessageWaiting);
   switch (decideRelease(client.state, lease, link, change)) {
@@ -60,9 +60,9 @@ export function release(
  * which would leave the fast path. Returns false if `release` is needed.
  */
 export function tryFastRelease(client: ReleasingClient, lease: Lease): boolean {
-  const { node, server } = lease;
-  if (server === undefined || lease.isBusy || !client.state.isUnchanged(node, server.state))
-    return false;
+  const { node } = lease;
+  const server = lease.status.readyServer;
+  if (server === undefined || !client.state.isUnchanged(node, server.state)) return false;
   if (client.state.retains(node)) return true;
   if (server.state.needsDeallocate) return false;
   lease.release();

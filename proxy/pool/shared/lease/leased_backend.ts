@@ -32,7 +32,7 @@ export class LeasedBackend extends Backend {
 
   /** 0 while no connection is acquired. */
   override get processId(): number {
-    return this.lease.server?.backend.processId ?? 0;
+    return this.lease.status.server?.backend.processId ?? 0;
   }
 
   /** Only for a lost connection. */
@@ -41,7 +41,7 @@ export class LeasedBackend extends Backend {
   }
 
   get #reported(): ReportedParameters {
-    return this.lease.server?.state.reported ?? this.#client.reported;
+    return this.lease.status.server?.state.reported ?? this.#client.reported;
   }
 
   override get parameters(): ReadonlyMap<string, Uint8Array> {
@@ -62,7 +62,11 @@ export class LeasedBackend extends Backend {
 
   override get next(): Backend | undefined {
     const { lease } = this;
-    return (lease.server ?? lease.currvalPin.server ?? lease.pool.connections.peek(lease))?.backend;
+    return (
+      lease.status.server ??
+      lease.borrower.currvalPin.server ??
+      lease.pool.connections.peek(lease.borrower)
+    )?.backend;
   }
 
   override get serverId(): string | undefined {
@@ -70,11 +74,11 @@ export class LeasedBackend extends Backend {
   }
 
   override recordParameter(frame: Uint8Array): void {
-    this.lease.server?.backend.recordParameter(frame);
+    this.lease.status.server?.backend.recordParameter(frame);
   }
 
   override get closed(): boolean {
-    return this.lease.closed;
+    return this.lease.status.isClosed;
   }
 
   override async cancel(
@@ -83,7 +87,7 @@ export class LeasedBackend extends Backend {
     check?: CancelCheck,
   ): Promise<boolean> {
     this.lease.setup.onCancel();
-    return (await this.lease.server?.backend.cancel(deps, timeoutMs, check)) ?? true;
+    return (await this.lease.status.server?.backend.cancel(deps, timeoutMs, check)) ?? true;
   }
 
   override markClosed(): void {}

@@ -29,16 +29,16 @@ type ClientView = SettingsView & {
 type LeaseView = {
   readonly node: NodeId;
   readonly connection: SettingsView | undefined;
-  readonly awaitsFirstResponse: boolean;
+  readonly setup: { readonly isPipelined: boolean };
 };
 
 export function decideRelease(
   client: ClientView,
-  { node, connection, awaitsFirstResponse }: LeaseView,
+  { node, connection, setup }: LeaseView,
   link: { readonly fatal: boolean },
   change: StateChange,
 ): ReleaseDecision {
-  if (awaitsFirstResponse) return "cancel_setup";
+  if (setup.isPipelined) return "cancel_setup";
   if (change === "unknown") return "inspect";
   if (!client.retains(node) && !client.isPinned(node)) return "release";
   // No acquire will restore a startup parameter that the client has reset.

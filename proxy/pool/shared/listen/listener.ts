@@ -74,14 +74,16 @@ export class Listener implements Subscriber {
   }
 
   get isDedicated(): boolean {
-    return this.#dedicatedId !== undefined && this.#dedicatedId === this.lease.server?.acquireId;
+    return (
+      this.#dedicatedId !== undefined && this.#dedicatedId === this.lease.status.server?.acquireId
+    );
   }
 
-  /** kept_connection_timeout spares a pin that pgpool chose, up to the end of its handover. */
+  /** kept_connection_timeout exempts a pin that pgpool chose, up to the end of its handover. */
   get isExemptFromTimeout(): boolean {
-    const { node, isCleaning } = this.lease;
+    const { node, status } = this.lease;
     if (!this.#client.state.isPinnedOnlyByChannels(node)) return false;
-    return this.isDedicated || isCleaning;
+    return this.isDedicated || status.isCleaning;
   }
 
   /** Ends the dedication if other clients or a drain need the connection. Returns `isDedicated`. */
@@ -117,7 +119,7 @@ export class Listener implements Subscriber {
     clearTimeout(this.#idleTimer);
     const wasDedicated = this.isDedicated;
     if (this.#renewDedication() || !this.canShare(server)) return false;
-    if (wasDedicated || this.#isIdleDelayOver || this.lease.isAwaited) return true;
+    if (wasDedicated || this.#isIdleDelayOver || this.lease.borrower.isAwaited) return true;
     this.#idleTimer = setTimeout(() => {
       this.#isIdleDelayOver = true;
       this.#client.onResponse();
@@ -128,9 +130,10 @@ export class Listener implements Subscriber {
 
   canShare(server: ServerConnection): boolean {
     // Buffered messages may refer to a statement that only this connection has.
-    if (this.lease.closed || this.lease.hasUnsent || this.#pool.now < this.#retryAt) return false;
+    if (this.lease.status.isClosed || this.lease.status.hasUnsent || this.#pool.now < this.#retryAt)
+      return false;
     // On its own connection, a slow reader delays no other listener.
-    if (this.#client.host.conn.buffered > 0 && !this.lease.isAwaited) return false;
+    if (this.#client.host.conn.buffered > 0 && !this.lease.borrower.isAwaited) return false;
     const { listenConnections } = this.#pool;
     if (listenConnections.find(server) || this.#pool.capacity.mayAddListenConnection) return true;
     this.#logPin("A shared LISTEN connection would leave no connection for statements.");
@@ -188,7 +191,7 @@ export class Listener implements Subscriber {
       this.#isRestoring = true;
       this.scheduleFlush();
       const later = await connection.moveTo(server, this);
-      if (this.lease.closed) throw new Error("the node is no longer in use");
+      if (this.lease.status.isClosed) throw new Error("the node is no longer in use");
       const { backend } = server;
       backend.unsolicited = [...this.#takeQueue(), ...later, ...(backend.unsolicited ?? [])];
     } catch (error) {
@@ -239,8 +242,8 @@ export class Listener implements Subscriber {
     const { activeSession: session, conn } = this.#client.host;
     if (session === undefined || conn.buffered > 0) return false;
     // The client's statement waits for a marker, which cannot arrive while the queue is full.
-    if (this.#isRestoring) return this.#isFull && !this.lease.closed;
-    return this.lease.isFree && !session.busy && !session.inTransaction;
+    if (this.#isRestoring) return this.#isFull && !this.lease.status.isClosed;
+    return this.lease.status.isFree && !session.busy && !session.inTransaction;
   }
 
   #flush(): void {
@@ -259,8 +262,8 @@ export class Listener implements Subscriber {
 
   /** Called once a second. */
   tick({ primaryLink }: Session): void {
-    const { closed, node } = this.lease;
-    if (this.isShared && (closed || primaryLink.id !== node))
+    const { node, status } = this.lease;
+    if (this.isShared && (status.isClosed || primaryLink.id !== node))
       this.onLost(new NotificationsLost(`The session no longer uses DB node ${node} as primary.`));
   }
 

@@ -44,7 +44,7 @@ export class WaitFailures {
     // One that returns to its position is rejected only if that is beyond the limit.
     const allowed = waiters.queue.isReturning(borrower) ? maxWaiting + waiters.internalCount : 0;
     if (waiters.queue.leading(allowed).includes(borrower)) return;
-    if (borrower.canReject?.() !== true || !waiters.queue.has(borrower)) return;
+    if (borrower.statement?.canReject() !== true || !waiters.queue.has(borrower)) return;
     waiters.remove(borrower, this.#deps.clock(), "rejections");
     borrower.refused(queueFull);
   }

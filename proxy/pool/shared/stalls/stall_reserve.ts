@@ -114,7 +114,7 @@ export class StallReserve {
     const now = this.#deps.clock();
     const backoff = this.#backoffOf(borrower);
     if (backoff !== undefined && now < backoff.until + YIELD_MS) return false;
-    const { queryId } = borrower;
+    const queryId = borrower.statement?.queryId;
     return queryId === undefined || this.#tracker.mayUseReserve(queryId, now);
   }
 
@@ -143,7 +143,7 @@ export class StallReserve {
   /** Only the first statement of a transaction shows whether it would stall. */
   #deferBegin(borrower: Borrower): void {
     const { waiters } = this.#deps;
-    if (!borrower.awaitsBegin || !waiters.queue.has(borrower)) return;
+    if (!borrower.statement?.isOnlyBegin || !waiters.queue.has(borrower)) return;
     if (this.#deferredAt.get(borrower) === borrower.ticket) return; // the session could not defer it
     this.#deferredAt.set(borrower, borrower.ticket);
     borrower.retryBegin?.();
@@ -151,7 +151,8 @@ export class StallReserve {
 
   onGranted(server: ServerConnection, borrower: Borrower, isReserve = false): void {
     if (!this.isActive) return;
-    const { queryId, ticket = 0, since = 0 } = borrower;
+    const { statement, ticket = 0, since = 0 } = borrower;
+    const queryId = statement?.queryId;
     if (isReserve) this.#leased.set(server, { ticket, since });
     if (queryId !== undefined)
       this.#tracker.onGranted(server, queryId, isReserve, this.#deps.clock());
@@ -194,8 +195,10 @@ export class StallReserve {
     const waiting = this.isActive ? this.#deps.waiters.queue.all() : [];
     for (const each of this.#candidates) if (!this.isEligible(each)) this.#candidates.delete(each);
     // Evicted statements are the oldest, and their retries must not starve those that were never tried.
-    const isRetry = ({ queryId }: Borrower) =>
-      queryId !== undefined && this.#tracker.isSlow(queryId);
+    const isRetry = ({ statement }: Borrower) => {
+      const queryId = statement?.queryId;
+      return queryId !== undefined && this.#tracker.isSlow(queryId);
+    };
     const eligible = waiting.filter((each) => this.isEligible(each));
     for (const each of eligible) if (!isRetry(each)) this.#candidates.add(each);
     for (const each of eligible) this.#candidates.add(each);
@@ -224,8 +227,9 @@ export class StallReserve {
     return [...this.#leased].flatMap(([server, wait]) => {
       const borrower = this.#deps.connections.holders.get(server);
       const sample = this.#tracker.sampleOf(server);
-      if (sample?.acquireId !== server.acquireId || sample.queryId !== borrower?.queryId) return [];
-      const { isEvictable } = borrower;
+      if (sample?.acquireId !== server.acquireId || sample.queryId !== borrower?.statement?.queryId)
+        return [];
+      const { isEvictable } = borrower.statement;
       if (isEvictable === false) return [];
       const begin = () => this.#beginEviction(server, borrower, wait, sample.queryId);
       const isSlow = this.#tracker.isSlow(sample.queryId);
@@ -236,7 +240,7 @@ export class StallReserve {
   #beginEviction(server: ServerConnection, borrower: Borrower, wait: Wait, queryId: string) {
     const { clock } = this.#deps;
     const done = Promise.withResolvers<boolean>();
-    borrower.evict?.(done.promise);
+    borrower.statement?.evict(done.promise);
     return (isCanceled: boolean) => {
       if (isCanceled) {
         const backoff = nextBackoff(this.#backoffOf(borrower), clock());

@@ -15,7 +15,8 @@ const UNKNOWN_SHARE = 0.75;
 const OUTCOMES_MAX = 4096;
 
 type Connection = { readonly acquireId: number };
-type Holders = ReadonlyMap<Connection, { readonly queryId?: string | undefined } | undefined>;
+type Holder = { readonly statement?: { readonly queryId: string | undefined } };
+type Holders = ReadonlyMap<Connection, Holder | undefined>;
 type StallLimits = Pick<PoolLimits, "size" | "stallReserve" | "stalledLoan">;
 /** The statement that a connection runs, and when it was first seen there. */
 export type Sample = {
@@ -65,7 +66,7 @@ export class StallTracker {
   #samplesOf(holders: Holders, now: number): Map<Connection, Sample> {
     const samples = new Map<Connection, Sample>();
     for (const [connection, holder] of holders) {
-      const queryId = holder?.queryId;
+      const queryId = holder?.statement?.queryId;
       if (queryId === undefined) continue;
       const { acquireId } = connection;
       const last = this.#samples.get(connection);

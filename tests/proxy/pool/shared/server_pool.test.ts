@@ -2,7 +2,7 @@
 import { expect, test } from "bun:test";
 import { BackendRefused } from "../../../../core/auth/client.ts";
 import { errorResponse } from "../../../../core/wire/backend.ts";
-import type { Borrower } from "../../../../proxy/pool/shared/borrower.ts";
+import type { Borrower, BorrowerStatement } from "../../../../proxy/pool/shared/borrower.ts";
 import {
   type ClientAffinity,
   ServerConnection,
@@ -225,7 +225,7 @@ test("an expired pin is not repeated until the client calls lastval()", async ()
   const { leases } = new LeaseFixture({ poolOf: () => pool });
   leases.state.pool.nodeOf(primary).currvalUsage.onCall("events", fixture.now);
   const { lease } = leases.open(primary);
-  const run = (sql: string) => lease.recordStatement("", parser.analysis(sql), sql);
+  const run = (sql: string) => leases.onStatement(primary, "", parser.analysis(sql), sql);
   const isPinnedAfterInsert = (table: string) => {
     fixture.now += CURRVAL_PIN_MS;
     expect(lease.acquire()).toBe(true);
@@ -234,7 +234,7 @@ test("an expired pin is not repeated until the client calls lastval()", async ()
     return pool.connections.idleCount === 0;
   };
   expect(["events", "events", "orders"].map(isPinnedAfterInsert)).toEqual([true, false, true]);
-  lease.currvalPin.beforeCall();
+  lease.borrower.currvalPin.beforeCall();
   lease.setup.beforeCurrval();
   run("SELECT lastval()");
   expect(isPinnedAfterInsert("events")).toBe(true);
@@ -560,7 +560,10 @@ test("max_waiting_clients does not count internal waiters", async () => {
   new Client().ask(pool);
   await settle();
   const scan = Object.assign(new Client(), { isInternal: true }).ask(pool);
-  const statement = () => Object.assign(new Client(), { canReject: () => true }).ask(pool);
+  const statement = () =>
+    Object.assign(new Client(), { statement: { canReject: () => true } as BorrowerStatement }).ask(
+      pool,
+    );
   const first = statement();
   pool.cancelWait(scan);
   const second = statement();

@@ -59,6 +59,7 @@ function simulate(durationOf: (sql: string) => number, own = {}) {
   class Client implements Borrower {
     readonly settings = noSettings;
     readonly position = new QueuePosition();
+    readonly statement = this;
     /** The number of statements in each transaction. Each releases its connection, as in a lazy block. */
     blockLength = 1;
     isWaiting = false;
@@ -73,28 +74,29 @@ function simulate(durationOf: (sql: string) => number, own = {}) {
     startedAt = 0;
     completed = 0;
     limit = Infinity;
-    awaitsBegin = false;
+    isOnlyBegin = false;
     errors: string[] = [];
     constructor(sql: string) {
       this.sql = sql;
     }
     get queryId() {
-      if (this.awaitsBegin) return undefined;
+      if (this.isOnlyBegin) return undefined;
       return (this.hasRunPreamble ? this.sql : (this.preamble ?? this.sql)).replace(
         /= \d+/g,
         "= $",
       );
     }
     retryBegin() {
-      this.awaitsBegin = this.isWaiting = false;
+      this.isOnlyBegin = this.isWaiting = false;
       pool.cancelWait(this, { isRerouted: true });
     }
+    evict() {}
     canReject() {
       return true;
     }
     onGranted(server: ServerConnection) {
       [this.isWaiting, this.server, this.startedAt] = [false, server, now];
-      this.awaitsBegin = false;
+      this.isOnlyBegin = false;
       server.acquireId = ++acquires;
     }
     refused({ detail }: Error & { detail?: string }) {
@@ -377,7 +379,7 @@ test("no statement starts later than it would without the reserve", async () => 
 test("a transaction keeps its place in the queue when its BEGIN is deferred", async () => {
   const scene = simulate(() => 2000);
   scene.start(SIZE, () => "TABLE orders");
-  const blocks = scene.start(1, () => "TABLE orders", { awaitsBegin: true });
+  const blocks = scene.start(1, () => "TABLE orders", { isOnlyBegin: true });
   scene.start(3 * SIZE, () => "TABLE orders");
   await scene.pass(4100);
   expect(fewest(blocks)).toBe(1);

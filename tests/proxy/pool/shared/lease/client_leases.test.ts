@@ -14,7 +14,7 @@ const hasChanged = { set: [["work_mem", "8MB", "user", false]] };
 /** The fixture sends no response, so its outcome is unknown and it is inspected. */
 const SET = "SET work_mem = '8MB'";
 
-const reportTimeZone = ({ server }: Lease) =>
+const reportTimeZone = ({ status: { server } }: Lease) =>
   server?.backend.recordParameter(parameterStatus("TimeZone", "CET"));
 
 test.each([
@@ -26,7 +26,7 @@ test.each([
 ])("node %d refuses a connection with %s: the statement fails: %p", (node, code, fails) => {
   const fixture = new LeaseFixture();
   const response = errorResponse({ severity: "FATAL", code, message: "no" });
-  fixture.leases.open(node).lease.refused(new BackendRefused("refused", "", response));
+  fixture.leases.open(node).lease.borrower.refused(new BackendRefused("refused", "", response));
   expect(fixture.events).toEqual(fails ? ["statement failed"] : []);
   expect(fixture.resumeCount).toBe(fails ? 0 : 1);
 });
@@ -43,7 +43,7 @@ test.each(["pg_settings", "DEALLOCATE ALL"])(
     const lease = fixture.run(standby);
     fixture.leases.onResponse();
     await fixture.settle();
-    while (lease.isBusy) await new Promise(setImmediate);
+    while (lease.status.isBusy) await new Promise(setImmediate);
     expect(fixture.servers[standby]?.received).toEqual(["pipelined"]);
   },
 );
@@ -79,7 +79,7 @@ async function inspectBoth(first: NodeId, changedOn: NodeId, sql?: string) {
   lease.acquire();
   for (const response of responses) response.resolve();
   await fixture.settle();
-  while (lease.isBusy) await new Promise(setImmediate);
+  while (lease.status.isBusy) await new Promise(setImmediate);
   return {
     ofClient: fixture.leases.state.settings,
     ofConnection: fixture.servers[first]?.connection.state.settings,

@@ -25,7 +25,7 @@ function decide(given: Conditions): ReleaseDecision {
     retains: () => retained,
   };
   const connection = { settings: { key: given.settingsDiffer ? "b" : "a" } };
-  const lease = { node: nodeId(0), connection, awaitsFirstResponse: setupPending };
+  const lease = { node: nodeId(0), connection, setup: { isPipelined: setupPending } };
   return decideRelease(client, lease, { fatal }, change);
 }
 
