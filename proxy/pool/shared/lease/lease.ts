@@ -141,6 +141,7 @@ export class Lease implements Conn, ConnHandler, AcquireHandler, ClientLease, Se
     const guarded = this.#guarded;
     const responses = guarded === undefined ? chunk : guarded.read(chunk);
     if (guarded?.isFinished === true) this.#guarded = undefined;
+    if (guarded?.takeDrain()) this.onDrain();
     if (this.status.isClosed) this.end();
     else if (responses.length > 0) this.#forward(responses);
   }
