@@ -61,6 +61,14 @@ describe.each([false, true])("with shared connections: %p", (shares) => {
     expect(received.match(/may have been executed/g)).toHaveLength(2);
   });
 
+  test.each([
+    ["in its segment", [...run("COMMIT"), ...run(write), "S"]],
+    ["after its Sync", [...run("COMMIT"), "S", `Q ${write}`]],
+  ])("the client is informed that a write after an answered COMMIT may have run: %s", (_, all) => {
+    const received = receivedOf(all, 3, 1);
+    expect(received.slice(received.lastIndexOf("57P01"))).toContain("may have been executed");
+  });
+
   // Drivers send no ROLLBACK after a failed COMMIT.
   test.each([
     [run("COMMIT"), "I"],

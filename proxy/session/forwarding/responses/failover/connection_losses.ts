@@ -198,6 +198,7 @@ export class ConnectionLosses {
       link,
       reason: message,
       hasBegun: () => transaction.status !== "I" && block.link === link,
+      hasEnded: () => transaction.status === "I",
       canMove: () => block.isMovable,
       closeSegment: () => session.segment.close(),
       deliver: (bytes) => this.#deliverSynthetic(link, bytes),

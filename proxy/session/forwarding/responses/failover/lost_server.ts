@@ -66,6 +66,8 @@ interface LossOptions {
   readonly reason: string;
   /** Whether a BEGIN has completed, even if its Sync has not. */
   readonly hasBegun: () => boolean;
+  /** Whether no block is open after the last completed statement, even if its Sync is pending. */
+  readonly hasEnded: () => boolean;
   /** Whether the open block can continue on another server. */
   readonly canMove: () => boolean;
   /** Ends the open segment with an internal Sync. */
@@ -156,6 +158,7 @@ export class LostServer implements ByteSink {
     if (this.#state === "waiting") return undefined;
     if (this.#inTransaction === undefined) {
       this.#inTransaction = this.link.status !== IDLE;
+      this.#mayHaveEnded = this.#inTransaction && this.#loss.hasEnded();
       if (!this.#inTransaction && this.#loss.hasBegun()) this.#newBlock = "begun";
     }
     return this.#respond(pending);
