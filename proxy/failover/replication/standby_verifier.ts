@@ -60,6 +60,8 @@ const POLL_MS = 20;
 const POLLS_MAX = 40;
 const RETRY_MS = 1000;
 const STARTUP_WAIT_MS = 1000;
+/** For an attempt that is still running, as on a busy machine. */
+const STARTUP_WAIT_MAX_MS = 5000;
 /** A standby takes wal_retrieve_retry_interval to reconnect, and one that uses log shipping never does. */
 const SENDER_WAIT_MS = 10_000;
 const WARN_AFTER_MS = 15_000;
@@ -77,6 +79,7 @@ export class StandbyVerifier {
   readonly #addresses = new Map<NodeId, Set<string | undefined>>();
   readonly #attempts = new Map<NodeId, Attempt>();
   #running: Promise<void> | undefined;
+  #isVerifying = false;
   #wake = new AbortController();
 
   constructor(ports: StandbyVerifierPorts) {
@@ -93,9 +96,11 @@ export class StandbyVerifier {
   async start(): Promise<void> {
     this.wake();
     const { controller, signal } = this.#ports;
-    const deadline = performance.now() + STARTUP_WAIT_MS;
+    const startedAt = performance.now();
+    const hasTime = () =>
+      performance.now() - startedAt < (this.#isVerifying ? STARTUP_WAIT_MAX_MS : STARTUP_WAIT_MS);
     const isWaiting = () => this.#pending.length > 0 && controller.state.primary !== undefined;
-    while (isWaiting() && !signal.aborted && performance.now() < deadline) await sleep(POLL_MS);
+    while (isWaiting() && !signal.aborted && hasTime()) await sleep(POLL_MS);
   }
 
   /** A restart cannot be told from a virtual IP address that has moved to a copy. */
@@ -159,7 +164,9 @@ export class StandbyVerifier {
     // The caller may still be changing the state.
     await Promise.resolve();
     for (;;) {
+      this.#isVerifying = true;
       await this.#verifyAll();
+      this.#isVerifying = false;
       this.#logDelays();
       if (this.#hasUnmarkedDivergence) this.#ports.onDiverged();
       if (this.#attempts.size === 0 || signal.aborted) break;
