@@ -176,8 +176,10 @@ test("doctor does not advise a larger pool when the server has no free connectio
   const [monitor, ...clients] = [await login("monitor"), await login("app"), await login("app")];
   for (const client of clients) client.send(query("SELECT pg_sleep(600)"));
   await eventually(
-    () => monitor?.rows("SHOW pool_holders"),
-    (rows) => Number(rows?.[0]?.["seconds"]) >= 3,
+    async () => (await monitor?.rows("SHOW pool_holders"))?.[0],
+    // Logins and catalog lookups hold the connection first.
+    (top) =>
+      top?.["state"] === "active" && Number(top["seconds"]) >= 3 && Number(top["percent"]) > 50,
   );
   const args = ["doctor", "-f", join(pgpool.dir, "pgpool.conf"), "-U", "app", "-d", "test"];
   const checker = ["-c", "sr_check_user=checker", "-c", "sr_check_password=secret"];
