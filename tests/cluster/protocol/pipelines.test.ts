@@ -16,6 +16,7 @@
 
 import { afterAll, beforeAll, test } from "bun:test";
 import * as fc from "fast-check";
+import { FRONTEND } from "../../../core/wire/codes.ts";
 import { frameOf } from "../../../core/wire/frame.ts";
 import { traceBackend, traceFrontend } from "../../core/wire/trace.ts";
 import { propertyRuns } from "../../runs.ts";
@@ -266,12 +267,14 @@ function hideTables(raw: Buffer): void {
 
 /**
  * A message in a failed transaction may be wrong for another reason too: which of the two the client
- * is told may differ where a statement or portal has to be sought on another node.
+ * gets may differ if a statement or portal must be looked up on another node. A finished portal no
+ * longer exists if pgpool has answered its BEGIN or moved its block.
  */
 function isSame(expected: string, received = ""): boolean {
   const isError = (line: string) => line.includes("ErrorResponse");
   const aborted = expected.includes('"25P02"') || received.includes('"25P02"');
-  return expected === received || (aborted && isError(expected) && isError(received));
+  const isFinished = /"55000".*cannot be run/.test(expected) && received.includes('"34000"');
+  return expected === received || isFinished || (aborted && isError(expected) && isError(received));
 }
 
 /**
@@ -444,15 +447,29 @@ class ClientPair {
  * prepared before sees it depends on whether its server process has ever had such a table.
  */
 const movable = (steps: readonly Step[]): readonly Step[] =>
-  steps.map((step) => ({
+  withoutEarlyErrors(steps).map((step) => ({
     ...step,
     messages: step.messages.map((raw) => {
-      const hasName = raw[0] === 0x50 && raw[5] !== 0; // a Parse that outlives its cursor
+      const hasName = raw[0] === FRONTEND.Parse && raw[5] !== 0; // a Parse that outlives its cursor
       const named = replaced(raw, "TEMP TABLE t AS", "TEMP TABLE q AS");
       const moved = replaced(named, "currval(", "nextval(");
       return hasName ? replaced(moved, "FETCH ", "CLOSE ") : moved;
     }),
   }));
+
+const invalidating = /search_path = pg_catalog|DROP TABLE|ALTER TABLE|TEMP/;
+
+/**
+ * The Parse or Bind of an EXECUTE prepares its statement again, so an invalidated one reports its
+ * error before the Execute. Where that is possible, such an EXECUTE names a missing statement.
+ */
+function withoutEarlyErrors(steps: readonly Step[]): readonly Step[] {
+  const text = Buffer.concat(steps.flatMap(({ messages }) => messages)).toString("latin1");
+  if (!invalidating.test(text)) return steps;
+  const renamed = (raw: Uint8Array) =>
+    raw[0] === FRONTEND.Parse ? replaced(raw, "\0EXECUTE s", "\0EXECUTE x") : raw;
+  return steps.map((step) => ({ ...step, messages: step.messages.map(renamed) }));
+}
 
 function replaced(raw: Uint8Array, from: string, to: string): Uint8Array {
   const at = Buffer.from(raw.buffer, raw.byteOffset, raw.length).indexOf(from);

@@ -5,6 +5,7 @@
 import * as fc from "fast-check";
 import { decodeBackend, errorField } from "../../../core/wire/backend.ts";
 import { FrameDecoder, frameOf } from "../../../core/wire/frame.ts";
+import { decodeText } from "../../../core/wire/text.ts";
 import type { Fixture } from "../fixture.ts";
 import { asyncMessages } from "./model_postgres.ts";
 import { isSame, type Report, runDirect, traceOf } from "./model_runner.ts";
@@ -24,6 +25,13 @@ export function reportsLoss(raw: Uint8Array): boolean {
   return errorField(message, "M")?.startsWith("unable to read data from DB node") === true;
 }
 
+/** NaN unless the message is a DataRow with a number. */
+function numberIn(raw: Uint8Array | undefined): number {
+  const message = raw && decodeBackend(frameOf(raw));
+  const value = message?.kind === "DataRow" ? message.values[0] : undefined;
+  return value ? Number(decodeText(value)) : Number.NaN;
+}
+
 /** Returns what that server holds in the end. `isReplicated`: pgpool replicates to the nodes. */
 export function likeOneServer(
   received: readonly Uint8Array[],
@@ -33,18 +41,27 @@ export function likeOneServer(
 ) {
   const lines = traceOf(received);
   const losses = new Map<number, Uint8Array>();
+  const lostValues = new Map<number, number>();
   for (;;) {
-    const { output, store, hasRefusedBehindParse } = runDirect(script, losses, isReplicated);
-    fc.pre(!(isReplicated && hasRefusedBehindParse));
-    const expected = traceOf(output.filter(isAnswer));
+    const direct = runDirect(script, losses, isReplicated, lostValues);
+    fc.pre(!(isReplicated && direct.differsInReplication));
+    const answers = direct.output.filter(isAnswer);
+    const expected = traceOf(answers);
     const length = Math.max(lines.length, expected.length);
     const wrong = Array.from({ length }, (_, i) => i).find(
       (i) => !isSame(expected[i] ?? "", lines[i] ?? ""),
     );
-    if (wrong === undefined) return store;
+    if (wrong === undefined) return direct.store;
     const raw = received[wrong];
     if (raw !== undefined && reportsLoss(raw) && !losses.has(wrong)) {
       losses.set(wrong, raw);
+      continue;
+    }
+    // As after a crash of PostgreSQL, nextval() can repeat the values of a request that was lost.
+    const repeated = numberIn(answers[wrong]) - numberIn(raw);
+    const loss = [...losses.keys()].findLast((at) => !lostValues.has(at));
+    if (isReplicated && repeated > 0 && loss !== undefined) {
+      lostValues.set(loss, repeated);
       continue;
     }
     report.record("expected", expected);

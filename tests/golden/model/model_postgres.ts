@@ -17,7 +17,6 @@ import {
   duplicateStatement,
   ModelError,
   type ModelStore,
-  newPortal,
   type Plan,
   type Portal,
   planOf,
@@ -38,6 +37,9 @@ type Dialogue = Generator<undefined, void, FrontendMessage>;
 /** Errors that come in the place of what would have been said, by how much was said before. */
 export type Losses = ReadonlyMap<number, Uint8Array>;
 
+/** For some of those errors, how many sequence values of their request only the lost node has used. */
+export type LostValues = ReadonlyMap<number, number>;
+
 class Lost extends ModelError {
   readonly received: Uint8Array;
 
@@ -46,6 +48,13 @@ class Lost extends ModelError {
     this.received = received;
   }
 }
+
+/** Statements whose effects a rollback does not undo. */
+const nonTransactional: ReadonlySet<Plan["kind"]> = new Set([
+  "prepare",
+  "deallocate",
+  "discard_all",
+]);
 
 export class ModelPostgres {
   readonly sql: SqlSession;
@@ -61,6 +70,10 @@ export class ModelPostgres {
   #copied = false;
   readonly #told = new Map<string, string>();
   readonly #losses: Map<number, Uint8Array>;
+  readonly #lostValues: LostValues | undefined;
+  readonly #store: ModelStore;
+  /** The sequence's value at the last ReadyForQuery. */
+  #sequenceAtReady = 0;
   #late: { after: number; readonly error: Uint8Array } | undefined;
   #count = 0;
   terminated = false;
@@ -74,7 +87,10 @@ export class ModelPostgres {
     readonly standby?: boolean;
     readonly processId?: number;
     readonly losses?: Losses;
+    readonly lostValues?: LostValues | undefined;
   }) {
+    this.#store = options.store;
+    this.#lostValues = options.lostValues;
     this.#losses = new Map(options.losses);
     this.sql = new SqlSession({ store: options.store, readOnly: options.standby ?? false });
     this.processId = options.processId ?? 1;
@@ -135,9 +151,6 @@ export class ModelPostgres {
     if (!asyncMessages.has(message.kind)) {
       const lost = this.#losses.get(this.#count);
       this.#losses.delete(this.#count);
-      const isDeallocate =
-        message.kind === "CommandComplete" && message.tag.startsWith("DEALLOCATE");
-      if (lost !== undefined && isDeallocate) this.sql.undoDeallocate();
       if (lost !== undefined && message.kind !== "ErrorResponse") throw new Lost(lost);
       this.#count++;
       if (lost !== undefined) {
@@ -200,10 +213,20 @@ export class ModelPostgres {
     sql.start();
     const plan = sql.withColumns(analyze());
     sql.refuseWhenFailed(plan);
-    const result = sql.run(plan, []);
+    const result = this.#run(plan, []);
     this.#warnings();
     if (plan.returnsRows) this.#describeRows();
     yield* this.#deliver(plan, result, result.rows);
+  }
+
+  /** A statement that a loss interrupts has run only on the lost node, so no effect remains. */
+  #run(plan: Plan, parameters: readonly string[], visibleRows?: number): Result {
+    const lost = this.#losses.get(this.#count);
+    if (lost !== undefined && nonTransactional.has(plan.kind)) {
+      this.#losses.delete(this.#count);
+      throw new Lost(lost);
+    }
+    return this.sql.run(plan, parameters, visibleRows);
   }
 
   *#deliver(plan: Plan, result: Result, rows: Result["rows"]): Dialogue {
@@ -316,7 +339,7 @@ export class ModelPostgres {
     sql.looks(plan, "parse");
     const values = parameters.map((value) => (value === null ? "" : decodeText(value)));
     this.#send({ kind: "BindComplete" });
-    sql.portals.set(name, newPortal(name, sql.withColumns(plan), values, sql.depth));
+    sql.bind(name, sql.withColumns(plan), values);
   }
 
   #describe({ target, name }: Of<"Describe">): void {
@@ -349,7 +372,9 @@ export class ModelPostgres {
       throw new ModelError("55000", `portal "${name}" cannot be run`);
     }
     const result: Result =
-      portal.rows === undefined ? sql.run(plan, portal.parameters) : { rows: portal.rows, tag: "" };
+      portal.rows === undefined
+        ? this.#run(plan, portal.parameters, portal.visibleRows)
+        : { rows: portal.rows, tag: "" };
     // CLOSE ALL leaves the portal that runs it.
     if (plan.kind === "close" && plan.words[0] === "ALL") sql.portals.set(name, portal);
     this.#warnings();
@@ -408,6 +433,9 @@ export class ModelPostgres {
     if (!(error instanceof ModelError)) throw error;
     this.#warnings();
     this.sql.abort();
+    const lostValues = this.#lostValues?.get(this.#count);
+    if (lostValues !== undefined)
+      this.#store.sequence = Math.max(this.#sequenceAtReady, this.#store.sequence - lostValues);
     const { code, message } = error;
     if (error instanceof Lost) {
       this.#count++;
@@ -432,6 +460,7 @@ export class ModelPostgres {
       this.#fail(error);
       this.#send({ kind: "ReadyForQuery", status: this.sql.status });
     }
+    this.#sequenceAtReady = this.#store.sequence;
   }
 }
 

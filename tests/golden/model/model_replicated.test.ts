@@ -141,6 +141,13 @@ const cases: readonly (readonly [title: string, script: Script])[] = [
     ],
   ],
   [
+    "a portal does not see a write that follows its Bind",
+    [
+      ...[query("BEGIN"), parse("s1", "SELECT n FROM t"), bind("p1", "s1"), sync],
+      ...[query("INSERT INTO t VALUES (1)"), execute("p1"), sync, query("COMMIT")],
+    ],
+  ],
+  [
     "a portal of BEGIN ends with a COMMIT behind its Bind",
     [
       ...[parse("s1", "BEGIN"), bind("p1", "s1"), parse("", "COMMIT"), bind("", ""), execute("")],

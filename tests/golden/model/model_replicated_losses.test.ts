@@ -291,6 +291,29 @@ describe.each([
   });
 });
 
+describe.each([
+  ["Query", (sql: string) => [query(sql)]],
+  ["Execute", (sql: string) => [...statement(sql), sync]],
+])("a statement that only the lost node has run has no effect, as %s", (_, request) => {
+  const nextval = "SELECT nextval('s')";
+  test.each([
+    [nextval, nextval],
+    ["PREPARE r AS INSERT INTO t VALUES (1)", "EXECUTE r"],
+    ["DISCARD ALL", "SHOW statement_timeout"],
+  ])("%s", (sql, probe) => {
+    const first = [insert, nextval, "SET statement_timeout = '7'"].map(query);
+    const script = [...first, ...request(sql), query(probe)];
+    const everyNode = [0, 1, 2].map((id): Move => ({ kind: "node", id, messages: 99 }));
+    const before: readonly Move[] = [
+      { kind: "client", bytes: concat(first).length },
+      ...Array.from({ length: 16 }, () => everyNode).flat(),
+      all,
+    ];
+    for (const bytes of [0, 10, 30, 45, 60, 80])
+      check(script, [...before, { kind: "work", id: 0 }, { kind: "lose", id: 0, bytes }], [0]);
+  });
+});
+
 test.each([
   ["anything", "native_replication", single],
   ["statements that are sent together", "native_replication", mostlyBatched],

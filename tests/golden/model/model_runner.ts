@@ -11,7 +11,7 @@ import { traceBackend, traceFrontend } from "../../core/wire/trace.ts";
 import { propertyRuns } from "../../runs.ts";
 import { concat, Fixture, type FixtureOptions } from "../fixture.ts";
 import { enablePooling } from "../mock_leases.ts";
-import { type Losses, ModelPostgres } from "./model_postgres.ts";
+import { type Losses, type LostValues, ModelPostgres } from "./model_postgres.ts";
 import { message, type Script } from "./model_scripts.ts";
 import { ModelStore } from "./model_sql.ts";
 
@@ -31,17 +31,22 @@ export const { numRuns } = runParameters();
 export const timeoutMs = Math.max(180_000, numRuns * 60);
 
 /** The reference: the responses of a single server. */
-export function runDirect(script: Script, losses: Losses = new Map(), mindsQueries = false) {
+export function runDirect(
+  script: Script,
+  losses: Losses = new Map(),
+  mindsQueries = false,
+  lostValues?: LostValues,
+) {
   const store = new ModelStore(mindsQueries);
-  const server = new ModelPostgres({ store, losses });
+  const server = new ModelPostgres({ store, losses, lostValues });
   const output: Uint8Array[] = [];
   for (const each of script) {
     server.feed(each);
     output.push(...server.run());
   }
   fc.pre(!server.isInexact);
-  const { misuse, hasRefusedBehindParse } = server.sql;
-  return { output, misuse, store, hasRefusedBehindParse };
+  const { misuse, differsInReplication } = server.sql;
+  return { output, misuse, store, differsInReplication };
 }
 
 export const traceOf = (frames: readonly Uint8Array[]) =>
@@ -168,7 +173,7 @@ function checkScenario(
   const received = framesIn(fixture.seen);
   const standard = runDirect(script, undefined, fixture.stores[0]?.mindsQueries);
   const { mode = "streaming_replication" } = cluster;
-  fc.pre(!(replicates({ mode }) && standard.hasRefusedBehindParse));
+  fc.pre(!(replicates({ mode }) && standard.differsInReplication));
   const expected = traceOf(standard.output);
   const report = new Report();
   report.record(

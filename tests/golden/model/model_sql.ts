@@ -170,6 +170,8 @@ export type Portal = {
   readonly parameters: readonly string[];
   /** The number of savepoints at its creation. */
   readonly depth: number;
+  /** A SELECT takes its snapshot at Bind. */
+  readonly visibleRows: number;
   rows: readonly (readonly string[])[] | undefined;
   ran: boolean;
   failed: boolean;
@@ -230,13 +232,18 @@ export class SqlSession {
   #block: "none" | "open" | "failed" = "none";
   #started = false;
   #isReadOnlyBlock = false;
-  /** What took the transaction's snapshot. The isolation level cannot change afterwards. */
+  /**
+   * What took the transaction's snapshot; `parse` if only a Parse or Bind outside a block did. The
+   * isolation level cannot change afterwards.
+   */
   #lookedBy: "run" | "parse" | undefined;
   /**
-   * An isolation level was rejected outside a transaction block, before any statement ran. Native
-   * replication may accept it, as documented.
+   * The session has met a documented difference of native replication: an isolation level that was
+   * rejected because of a Parse outside a block, or DISCARD ALL after an unexecuted Bind.
    */
-  hasRefusedBehindParse = false;
+  differsInReplication = false;
+  /** The number of Bind messages in the transaction. */
+  #bindCount = 0;
   /** The number of statements started in the transaction. */
   #statementsRun = 0;
   #rows = 0;
@@ -284,14 +291,14 @@ export class SqlSession {
   /** Called when a message or statement with this plan reads data or catalogs. */
   looks({ kind }: Plan, step: "run" | "parse" = "run"): void {
     if ((step === "run" ? blind : parsedBlindly).has(kind)) return;
-    if (this.#lookedBy !== "run") this.#lookedBy = step;
+    if (this.#lookedBy !== "run") this.#lookedBy = this.#block === "none" ? step : "run";
   }
 
   #setIsolation(level: string): void {
     if (this.settings.get("transaction_isolation") === level) return;
     const rule = "SET TRANSACTION ISOLATION LEVEL must";
     if (this.#lookedBy !== undefined && this.#store.mindsQueries) {
-      this.hasRefusedBehindParse ||= this.#lookedBy === "parse" && this.#block === "none";
+      this.differsInReplication ||= this.#lookedBy === "parse";
       throw new ModelError("25001", `${rule} be called before any query`);
     }
     if (this.depth > 0) throw new ModelError("25001", `${rule} not be called in a subtransaction`);
@@ -302,11 +309,21 @@ export class SqlSession {
     this.settings.set("transaction_isolation", level);
   }
 
-  /** The node that ran the last DEALLOCATE was lost, so the others still have the statements. */
-  undoDeallocate(): void {
-    for (const [name, plan] of this.#beforeDeallocate) this.statements.set(name, plan);
+  bind(name: string, plan: Plan, parameters: readonly string[]): void {
+    this.#bindCount++;
+    this.#openPortal(name, plan, parameters);
   }
-  #beforeDeallocate: readonly (readonly [string, Plan])[] = [];
+
+  #openPortal(name: string, plan: Plan, parameters: readonly string[]): void {
+    const { depth } = this;
+    const state = { rows: undefined, ran: false, failed: false };
+    this.portals.set(name, { name, plan, parameters, depth, visibleRows: this.#count, ...state });
+  }
+
+  /** The rows that a new snapshot shows. */
+  get #count(): number {
+    return this.#store.rows + this.#rows;
+  }
 
   refuseWhenFailed(plan: Plan): void {
     if (this.#block !== "failed" || plan.ends) return;
@@ -345,12 +362,12 @@ export class SqlSession {
     this.#isReadOnlyBlock = false;
     this.#started = false;
     this.#lookedBy = undefined;
-    this.#statementsRun = 0;
+    this.#statementsRun = this.#bindCount = 0;
     this.settings.set("transaction_isolation", "read committed");
     this.portals.clear();
   }
 
-  run(plan: Plan, parameters: readonly string[]): Result {
+  run(plan: Plan, parameters: readonly string[], visibleRows = this.#count): Result {
     const word = plan.words[0] ?? "";
     const value = word === "$1" ? (parameters[0] ?? "") : word;
     this.looks(plan);
@@ -364,7 +381,7 @@ export class SqlSession {
         if (value === "0") throw new ModelError("22012", "division by zero");
         return one("1");
       case "count":
-        return one(String(this.#store.rows + this.#rows));
+        return one(String(visibleRows));
       case "series":
         return series(Number(word));
       case "nextval":
@@ -395,7 +412,7 @@ export class SqlSession {
         this.#write("COPY FROM");
         return done("COPY 0");
       case "copy_out":
-        return { rows: series(this.#store.rows + this.#rows).rows, tag: "" };
+        return { rows: series(this.#count).rows, tag: "" };
       case "begin":
       case "commit":
       case "rollback":
@@ -575,21 +592,23 @@ export class SqlSession {
       case "execute":
         return this.#execute(name);
       case "deallocate":
-        this.#beforeDeallocate = [...this.statements];
         if (name === "ALL") this.#dropNamed();
         else if (!this.statements.delete(name)) throw unknownStatement(name);
         return done(name === "ALL" ? "DEALLOCATE ALL" : "DEALLOCATE");
-      default:
+      default: {
         if (this.#block !== "none" || (this.#statementsRun > 1 && this.#store.mindsQueries)) {
           const message = "DISCARD ALL cannot run inside a transaction block";
           throw new ModelError("25001", message);
         }
+        const isBound = this.portals.values().some((portal) => portal.plan === plan);
+        this.differsInReplication ||= this.#bindCount > Number(isBound);
         this.#dropNamed();
         this.portals.clear();
         this.settings = new Map(defaults);
         this.#listening.clear();
         this.#end(true); // PostgreSQL commits this at once
         return done("DISCARD ALL");
+      }
     }
   }
 
@@ -619,7 +638,7 @@ export class SqlSession {
         this.#requireBlock("DECLARE CURSOR");
         if (this.portals.has(word)) throw duplicateCursor(word);
         const inner = planOf(`SELECT generate_series(1, ${plan.words[1]})`);
-        this.portals.set(word, newPortal(word, inner, [], this.depth));
+        this.#openPortal(word, inner, []);
         return done("DECLARE CURSOR");
       }
       case "fetch": {
@@ -627,7 +646,7 @@ export class SqlSession {
         if (portal === undefined) {
           throw new ModelError("34000", `cursor "${plan.words[1]}" does not exist`);
         }
-        portal.rows ??= this.run(portal.plan, []).rows;
+        portal.rows ??= this.run(portal.plan, [], portal.visibleRows).rows;
         const rows = portal.rows.slice(0, Number(word));
         portal.rows = portal.rows.slice(rows.length);
         return { rows, tag: `FETCH ${rows.length}` };
@@ -640,15 +659,6 @@ export class SqlSession {
         return done("CLOSE CURSOR");
     }
   }
-}
-
-export function newPortal(
-  name: string,
-  plan: Plan,
-  parameters: readonly string[],
-  depth: number,
-): Portal {
-  return { name, plan, parameters, depth, rows: undefined, ran: false, failed: false };
 }
 
 export const unknownStatement = (name: string): ModelError =>
