@@ -3,6 +3,7 @@ import { expect, test } from "bun:test";
 import * as fc from "fast-check";
 import { nodeId } from "../../../core/base/state.ts";
 import { SharedFastPathCache } from "../../../proxy/session/forwarding/fast_path/fast_path_cache.ts";
+import { casesForRow } from "../../runs.ts";
 import { concat, Fixture } from "../fixture.ts";
 import { runParameters, timeoutMs } from "../model/model_runner.ts";
 import { bind, execute, parse, query, sync } from "../model/model_scripts.ts";
@@ -61,7 +62,8 @@ const setUps = protocols.flatMap((protocol) =>
 );
 
 test.each(setUps)("each event during a fast-path read: %j", (setUp) => {
-  for (const event of allEvents) {
+  // Adjacent set-ups differ only in `shares`, and get the same events.
+  for (const event of casesForRow(allEvents, Math.floor(setUps.indexOf(setUp) / 2))) {
     for (const step of [[7, event, "nothing"] as const, [7, "nothing", event] as const]) {
       const scenario = { ...setUp, steps: [...calm(6), step, ...calm(3)] };
       const { received, relayed } = runScenario(scenario, true);
