@@ -2,14 +2,16 @@
  * The test runner: `bun tests/gate.ts TARGET [FILTER...]`, where a filter is part of a file path.
  * Prints a line per step, then the totals. See docs/developing/testing.md.
  */
-import { execFileSync, spawn } from "node:child_process";
+import { execFileSync } from "node:child_process";
 import {
   accessSync,
   appendFileSync,
   chmodSync,
+  closeSync,
   constants,
   existsSync,
   mkdtempSync,
+  openSync,
   readdirSync,
   readFileSync,
   rmSync,
@@ -324,7 +326,8 @@ async function runSeparately(files: readonly string[], options: RunOptions): Pro
     const start = performance.now();
     const run = await bunTest([file], options, { show: false });
     const ms = Math.round(performance.now() - start);
-    console.log(`${run.ok ? "✓" : "✗"} ${file} (${(ms / 1000).toFixed(1)} s)`);
+    const cost = `${(ms / 1000).toFixed(1)} s, CPU ${run.cpuSeconds.toFixed(1)} s`;
+    console.log(`${run.ok ? "✓" : "✗"} ${file} (${cost})`);
     process.stdout.write(run.ok ? run.output.replace(bunTestSummary, "") : run.output);
     if (options === serverOptions && run.ok) measuredDurations.set(file, ms);
     return run;
@@ -407,11 +410,9 @@ function testFiles(folder: string): string[] {
     .sort();
 }
 
-type TestRun = {
-  readonly ok: boolean;
+type TestRun = Execution & {
   /** The JUnit report; empty if `bun test` wrote none. */
   readonly xml: string;
-  readonly output: string;
 };
 
 async function bunTest(
@@ -423,7 +424,7 @@ async function bunTest(
   const folder = mkdtempSync(join(tmpdir(), "pgpool-gate-"));
   const report = join(folder, "junit.xml");
   try {
-    const { ok, output } = await execute(
+    const execution = await execute(
       [
         "bun",
         "test",
@@ -439,8 +440,8 @@ async function bunTest(
       // The timeout only catches hangs; a loaded machine can be several times slower.
       { show, minutes: 30, env },
     );
-    if (show) process.stdout.write(output);
-    return { ok, output, xml: existsSync(report) ? readFileSync(report, "utf8") : "" };
+    if (show) process.stdout.write(execution.output);
+    return { ...execution, xml: existsSync(report) ? readFileSync(report, "utf8") : "" };
   } finally {
     rmSync(folder, { recursive: true, force: true });
   }
@@ -471,35 +472,43 @@ function sourceFiles(folder: string): string[] {
   });
 }
 
-function execute(
+type Execution = {
+  readonly ok: boolean;
+  readonly output: string;
+  /** Includes the descendants that were waited for, but not daemons. */
+  readonly cpuSeconds: number;
+};
+
+async function execute(
   [program, ...args]: readonly [string, ...string[]],
   options: { readonly show: boolean; readonly minutes: number; readonly env?: Environment },
-): Promise<{ ok: boolean; output: string }> {
-  return new Promise((resolve) => {
-    const output = options.show ? "inherit" : "pipe";
-    const child = spawn(join(bin, program), args, {
+): Promise<Execution> {
+  const folder = mkdtempSync(join(tmpdir(), "pgpool-gate-"));
+  const logPath = join(folder, "output");
+  // Not a pipe, which a leftover process could keep open.
+  const log = openSync(logPath, "a");
+  try {
+    const output = options.show ? "inherit" : log;
+    const child = Bun.spawn([join(bin, program), ...args], {
       cwd: root,
       env: { ...process.env, ...options.env, PATH: `${bin}${delimiter}${PATH}` },
       stdio: ["ignore", output, output],
     });
-    const chunks: Buffer[] = [];
-    child.stdout?.on("data", (chunk: Buffer) => chunks.push(chunk));
-    child.stderr?.on("data", (chunk: Buffer) => chunks.push(chunk));
     const onTimeout = () => {
-      chunks.push(Buffer.from(`\n${program} timed out after ${options.minutes} minutes\n`));
+      appendFileSync(log, `\n${program} timed out after ${options.minutes} minutes\n`);
       child.kill("SIGTERM");
     };
     const timer = setTimeout(onTimeout, options.minutes * 60_000);
-    const end = (ok: boolean) => {
-      clearTimeout(timer);
-      resolve({ ok, output: Buffer.concat(chunks).toString("utf8") });
-    };
-    child.once("error", (error) => {
-      chunks.push(Buffer.from(`${program}: ${error.message}\n`));
-      end(false);
-    });
-    child.once("close", (code) => end(code === 0));
-  });
+    const ok = (await child.exited) === 0;
+    clearTimeout(timer);
+    const cpuSeconds = Number(child.resourceUsage()?.cpuTime.total ?? 0) / 1e6;
+    return { ok, output: readFileSync(logPath, "utf8"), cpuSeconds };
+  } catch (error) {
+    return { ok: false, output: `${program}: ${String(error)}\n`, cpuSeconds: 0 };
+  } finally {
+    closeSync(log);
+    rmSync(folder, { recursive: true, force: true });
+  }
 }
 
 process.exit(await main());
