@@ -22,14 +22,15 @@ export class PlanVerdicts implements TimingHost {
   }
 
   get generation(): number {
-    return this.#client.host.session.router.catalog.generation;
+    return this.#client.host.session.router.catalog.database.generation;
   }
 
   /** Why a statement may mean something else for this client than it did in the check. */
   obstacleOn(node: NodeId): PrepareOutcome | undefined {
     const client = this.#client;
     if (client.pool.implicitCode.perClientRisk !== undefined) return "user_function";
-    const isPrivate = client.host.session.router.catalog.ranDdl || client.mayParseDifferently(node);
+    const isPrivate =
+      client.host.session.router.catalog.visibility.ranDdl || client.mayParseDifferently(node);
     return isPrivate ? "session_state" : undefined;
   }
 

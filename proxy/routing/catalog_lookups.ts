@@ -54,12 +54,8 @@ export type FunctionInfo = {
 /** Every method returns undefined on a cache miss; the caller must then query the catalogs. */
 export interface CatalogLookups {
   relation(name: RelationName): RelationInfo | undefined;
-  /** Whether a temporary relation has this name. This is different for each session. */
-  temporary(name: string): boolean | undefined;
-  /** Whether the session has any temporary objects. */
-  anyTemporary(): boolean | undefined;
-  /** The columns of a table, for native replication; `noTable` when it does not exist. */
-  columns(name: RelationName): TableColumns | undefined;
+  readonly temporaries: TemporaryLookups;
+  readonly columns: ColumnLookups;
   /** Combined info for all functions of this name, in the given schema or in any. */
   function(name: FunctionName): FunctionInfo | undefined;
   /**
@@ -71,6 +67,19 @@ export interface CatalogLookups {
   usesTimeIndirectly(analysis: StatementAnalysis): boolean;
   /** The custom settings that it may read through stored code. Never misses. */
   settingsReadBy(analysis: StatementAnalysis): readonly Setting[];
+}
+
+/** These differ for each session. */
+export interface TemporaryLookups {
+  /** Whether a temporary relation has this name. */
+  has(name: string): boolean | undefined;
+  /** Whether the session has any temporary objects. */
+  hasAny(): boolean | undefined;
+}
+
+export interface ColumnLookups {
+  /** The columns of a table, for native replication; `noTable` when it does not exist. */
+  of(name: RelationName): TableColumns | undefined;
 }
 
 export type CatalogLookup =

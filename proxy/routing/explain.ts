@@ -15,13 +15,14 @@ import type {
 } from "../../core/sql/analysis/analyze.ts";
 import type { Setting } from "../../core/sql/analysis/code/findings.ts";
 import { READ_TRIMMED, READ_WITH_HINT } from "../../core/sql/analysis/read_bits.ts";
-import type { TableColumns } from "../../core/sql/rewrite/table_columns.ts";
 import { balancesAdaptively, primaryOf, redirectOf } from "./balance.ts";
 import type {
   CatalogLookups,
+  ColumnLookups,
   FunctionInfo,
   FunctionSessionEffect,
   RelationInfo,
+  TemporaryLookups,
 } from "./catalog_lookups.ts";
 import { customSettingProblem } from "./custom_setting_reads.ts";
 import { isWriter, withIndirectCalls } from "./functions.ts";
@@ -35,9 +36,27 @@ import type { RoutingView } from "./view.ts";
 export class RecordedLookups implements CatalogLookups {
   readonly #catalog: CatalogLookups;
   readonly #found = new Map<string, string>();
+  readonly columns: ColumnLookups;
+  readonly temporaries: TemporaryLookups = {
+    has: (name) => {
+      const info = this.#catalog.temporaries.has(name);
+      if (info !== undefined) {
+        this.#found.set(`temporary table ${name}`, info ? "exists" : "none in this session");
+      }
+      return info;
+    },
+    hasAny: () => {
+      const info = this.#catalog.temporaries.hasAny();
+      if (info !== undefined) {
+        this.#found.set("temporary objects", info ? "exist" : "none in this session");
+      }
+      return info;
+    },
+  };
 
   constructor(catalog: CatalogLookups) {
     this.#catalog = catalog;
+    this.columns = catalog.columns;
   }
 
   /** One line per successful lookup, sorted. */
@@ -53,10 +72,6 @@ export class RecordedLookups implements CatalogLookups {
     return info;
   }
 
-  columns(name: RelationName): TableColumns | undefined {
-    return this.#catalog.columns(name);
-  }
-
   indirectCalls(analysis: StatementAnalysis): readonly FunctionName[] | undefined {
     return this.#catalog.indirectCalls(analysis);
   }
@@ -67,22 +82,6 @@ export class RecordedLookups implements CatalogLookups {
 
   settingsReadBy(analysis: StatementAnalysis): readonly Setting[] {
     return this.#catalog.settingsReadBy(analysis);
-  }
-
-  temporary(name: string): boolean | undefined {
-    const info = this.#catalog.temporary(name);
-    if (info !== undefined) {
-      this.#found.set(`temporary table ${name}`, info ? "exists" : "none in this session");
-    }
-    return info;
-  }
-
-  anyTemporary(): boolean | undefined {
-    const info = this.#catalog.anyTemporary();
-    if (info !== undefined) {
-      this.#found.set("temporary objects", info ? "exist" : "none in this session");
-    }
-    return info;
   }
 
   function(name: FunctionName): FunctionInfo | undefined {

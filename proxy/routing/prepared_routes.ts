@@ -160,6 +160,7 @@ function argumentsNeedPrimary(
   { rules, catalog }: RoutingView,
 ): boolean {
   if (analysis.needsPrimary || analysis.readsSessionState) return true;
-  if (analysis.indirectTempAccess !== "nothing" && catalog.anyTemporary() !== false) return true;
+  if (analysis.indirectTempAccess !== "nothing" && catalog.temporaries.hasAny() !== false)
+    return true;
   return callsWriter(analysis.calledFunctions, rules, catalog) === true;
 }

@@ -138,7 +138,7 @@ function primaryReasonFromCatalog(
       const temporary =
         rules.checkTemporary === "trace"
           ? isTraced(session, table.name)
-          : catalog.temporary(table.name);
+          : catalog.temporaries.has(table.name);
       if (temporary === true) return "temporary_table";
     }
   }
@@ -177,7 +177,7 @@ function mayUseTempObjects(
 ): boolean {
   if (rules.checkTemporary === "none" || !mayReferenceIndirectly(analysis, rules)) return false;
   if (rules.checkTemporary === "trace") return session.tracedTables.size > 0;
-  return catalog.anyTemporary() === true;
+  return catalog.temporaries.hasAny() === true;
 }
 
 /** Functions that the lists allow on standbys are trusted here. */
@@ -282,11 +282,11 @@ function missingLookups(
     isUnreadable ||= info?.isUnreadable === true;
   }
   if (rules.checkTemporary === "catalog" && hasChoice && !isUnreadable) {
-    if (mayReferenceIndirectly(analysis, rules) && catalog.anyTemporary() === undefined) {
+    if (mayReferenceIndirectly(analysis, rules) && catalog.temporaries.hasAny() === undefined) {
       addLookup({ kind: "any_temporary" });
     }
     for (const { name } of analysis.maybeTemporary) {
-      if (catalog.temporary(name) === undefined) addLookup({ kind: "temporary", name });
+      if (catalog.temporaries.has(name) === undefined) addLookup({ kind: "temporary", name });
     }
   }
   addFunctionLookups(analysis.calledFunctions, rules, catalog, addLookup);

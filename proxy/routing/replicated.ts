@@ -137,9 +137,9 @@ function columnLookups(
   if (tables.length === 0 || session.failed) return [];
   const lookups: CatalogLookup[] = [];
   for (const relation of tables) {
-    if (catalog.columns(relation) !== undefined) continue;
+    if (catalog.columns.of(relation) !== undefined) continue;
     const { name } = relation;
-    if (catalog.temporary(name) === undefined) lookups.push({ kind: "temporary", name });
+    if (catalog.temporaries.has(name) === undefined) lookups.push({ kind: "temporary", name });
     lookups.push({ kind: "columns", relation });
   }
   return lookups;

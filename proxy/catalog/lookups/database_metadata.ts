@@ -1,5 +1,6 @@
 /** Per-database entries of the relation cache. */
 
+import type { Clock } from "../../../core/base/ports.ts";
 import type { ColumnsInfo, TableColumns } from "../../../core/sql/rewrite/table_columns.ts";
 import { GenerationalCache } from "../../util/generational_cache.ts";
 
@@ -7,6 +8,20 @@ import { GenerationalCache } from "../../util/generational_cache.ts";
 const DDL_FREE_GIDS_MAX = 4096;
 
 export type Entry<T> = { readonly value: T; readonly expiresAt: number };
+
+export interface CacheSettings {
+  /** relcache_size */
+  readonly sizeMax: number;
+  /** relcache_expire; 0 for never. */
+  readonly expireMs: number;
+  readonly clock: Clock;
+}
+
+/** The entry expires after `ttlMs` or relcache_expire, whichever is earlier. 0 sets no limit. */
+export function newEntry<T>(value: T, ttlMs: number, { expireMs, clock }: CacheSettings): Entry<T> {
+  const ttl = ttlMs === 0 || expireMs === 0 ? ttlMs + expireMs : Math.min(ttlMs, expireMs);
+  return { value, expiresAt: ttl === 0 ? Number.POSITIVE_INFINITY : clock() + ttl };
+}
 
 /** What the model of the database does not cover. `generation` follows that of its `DatabaseCatalog`. */
 export class DatabaseMetadata {

@@ -84,7 +84,7 @@ export class InferredState {
 
   get #isModelCurrent(): boolean {
     const { isSuspected, isDue } = this.#catalog.model.source;
-    return !isSuspected && !isDue && !this.#catalog.ranDdl;
+    return !isSuspected && !isDue && !this.#catalog.visibility.ranDdl;
   }
 
   #recordSql(analysis: StatementAnalysis): void {

@@ -15,6 +15,7 @@ import type { DatabaseCatalog } from "../database_catalog.ts";
 import type { DatabaseModel } from "../database_model.ts";
 import type { Changes, ModelSource } from "../model_source.ts";
 import { absentFunction, absentRelation, routingFactsOf } from "../routing_facts.ts";
+import type { CatalogVisibility } from "./catalog_visibility.ts";
 import { SessionRead } from "./session_read.ts";
 
 export type NameKind = "relation" | "function";
@@ -27,9 +28,7 @@ export interface ModelClient {
 }
 
 interface ModelSession {
-  /** Whether the transaction may see other catalogs than new ones do. */
-  readonly seesOwnCatalogs: boolean;
-  readonly ranDdl: boolean;
+  readonly visibility: Pick<CatalogVisibility, "seesOwnCatalogs" | "ranDdl">;
   readonly catalogAccess: { readonly isGranted: boolean | undefined };
 }
 
@@ -83,7 +82,7 @@ export class SessionModel {
     if (this.isDeciding && this.#isRoutine && this.#read?.sql !== undefined) return undefined;
     const { source } = this;
     const mayBeDue = !this.isDeciding || this.isRerouting;
-    const changes = this.#session.ranDdl ? undefined : source.confirmedChanges(mayBeDue);
+    const changes = this.#session.visibility.ranDdl ? undefined : source.confirmedChanges(mayBeDue);
     if (changes === undefined) return undefined;
     if (kind === undefined || name === undefined)
       return changes === "none" ? source.model : undefined;
@@ -105,7 +104,7 @@ export class SessionModel {
     }
     const { source } = this;
     if (!source.isLarge || this.#client.needsModel || read?.sql !== undefined) return undefined;
-    if (this.#session.seesOwnCatalogs || source.isBeingRead) return "pending";
+    if (this.#session.visibility.seesOwnCatalogs || source.isBeingRead) return "pending";
     const isScanning = source.scansInBackground && (source.confirmedChanges() ?? "none") !== "none";
     return isScanning ? "pending" : undefined;
   }
@@ -124,7 +123,11 @@ export class SessionModel {
   /** Whether a poll of the version is all that these lookups need. */
   isOnlyDue(lookups: readonly CatalogLookup[]): boolean {
     const { source } = this;
-    if (source.model === undefined || source.isSuspected || this.#session.seesOwnCatalogs)
+    if (
+      source.model === undefined ||
+      source.isSuspected ||
+      this.#session.visibility.seesOwnCatalogs
+    )
       return false;
     if (this.#read?.sql !== undefined) return this.#read.node !== this.#client.modelNode;
     return (
@@ -136,7 +139,7 @@ export class SessionModel {
   /** `isPoll`: the node is a standby, which only confirms the version. */
   nextQuery(node: NodeId, isPoll: boolean): string {
     const now = this.#clock();
-    const isPrivate = this.#session.seesOwnCatalogs;
+    const isPrivate = this.#session.visibility.seesOwnCatalogs;
     let read = this.#read;
     if (
       read?.sql === undefined ||

@@ -167,7 +167,7 @@ export class CommitCoordinator {
     const group = this.#group;
     const { catalog, transaction } = this.#host.router;
     const [main] = targets;
-    if (catalog.hasDeferredKeys === false || main === undefined || targets.length === 1) return;
+    if (catalog.deferredKeys.exist === false || main === undefined || targets.length === 1) return;
     if (transaction.serializable.isPossible || !(transaction.wroteData || group.internal)) return;
     // The fast path needed no check and sent the COMMIT, but the cache was invalidated since.
     if (group.isTakingOver) return;

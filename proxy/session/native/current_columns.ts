@@ -79,7 +79,7 @@ export class CurrentColumns {
     for (const [at, lookup] of lookups.entries()) {
       if (lookup.kind !== "columns") continue;
       if (main.lost) return undefined;
-      const sql = settingsIfChangedSql(lookup.relation, catalog.ranDdl);
+      const sql = settingsIfChangedSql(lookup.relation, catalog.visibility.ranDdl);
       const changed = yield* this.#group.queryRow(main, convertNames(encoding, sql));
       if (changed === undefined || changed.error !== undefined) return changed;
       const reported = changed.values?.[0];

@@ -34,16 +34,16 @@ export function* checkDeferredKeys(
   main: Replica,
 ): Script<Uint8Array | undefined> {
   const { catalog, lookups } = router;
-  let hasKeys = catalog.hasDeferredKeys;
+  let hasKeys = catalog.deferredKeys.exist;
   const setting = group.sendBefore(main, new Exchange("nothing"), noTimeout);
   const errorOf = (row: Row | undefined) => row?.error && (setting.error ?? row.error);
   if (hasKeys === undefined) {
-    const { generation } = catalog;
+    const { generation } = catalog.database;
     let row = yield* group.queryRow(main, CAN_READ_CONSTRAINTS);
     if (isTrue(row) && row?.error === undefined) row = yield* group.queryRow(main, HAS_KEYS);
     if (row === undefined || row.error !== undefined) return errorOf(row);
     hasKeys = isTrue(row);
-    catalog.recordDeferredKeys(hasKeys, generation, lookups.snapshotIsOld);
+    catalog.deferredKeys.record(hasKeys, generation, lookups.snapshotIsOld);
   }
   if (!hasKeys) return undefined;
   return errorOf(yield* group.queryRow(main, "SET CONSTRAINTS ALL IMMEDIATE"));

@@ -50,7 +50,7 @@ export class LastCommit {
     const { catalog } = session.router;
     if (session.group.isSnapshotMode || session.isClientGone || session.hasAsyncMessages)
       return false;
-    if (others.length === 0 || catalog.mayHaveChanged(catalog.generation)) return false;
+    if (others.length === 0 || catalog.visibility.ranDdl) return false;
     return others.every(hasEnded) && session.hasNextRequest;
   }
 

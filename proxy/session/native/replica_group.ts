@@ -3,7 +3,7 @@
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import type { TransactionStatus } from "../../../core/wire/backend.ts";
 import { errorResponse } from "../../../core/wire/backend.ts";
-import type { LookupQuery } from "../../catalog/lookups/session_catalog.ts";
+import type { LookupQuery } from "../../catalog/lookups/lookup_queries.ts";
 import type { Protocol } from "../../routing/route.ts";
 import type { ClientTransaction } from "../../transaction/client_transaction.ts";
 import { maySetTransactionMode } from "../protocol/effects.ts";

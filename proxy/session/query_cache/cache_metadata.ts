@@ -104,10 +104,10 @@ export class CacheMetadata {
    */
   isShadowed(analysis: StatementAnalysis, protocol: Protocol): false | "pass" | "wait" {
     const { catalog } = this.#session.router;
-    if (!catalog.temporariesPossible) return false;
+    if (!catalog.temporaries.arePossible) return false;
     let unknown: CatalogLookup[] | undefined;
     for (const { name } of analysis.cache.reads) {
-      const temporary = catalog.temporary(name);
+      const temporary = catalog.temporaries.has(name);
       if (temporary === true) return "pass";
       if (temporary === undefined) {
         unknown ??= [];

@@ -340,7 +340,7 @@ export class SessionCache {
     // A function or trigger may change a setting, or create a temporary table under a name that the session has already read.
     if (this.cachesResults && mayWrite && this.#changes.mayRunCode(analysis)) {
       this.#invalidateSettings(analysis.multiStatement);
-      this.#session.router.catalog.clearTemporaries();
+      this.#session.router.catalog.temporaries.invalidate();
     }
     this.#changes.onSent(analysis, mayWrite);
     this.#postCommit.onSent(analysis);
@@ -359,7 +359,7 @@ export class SessionCache {
   onFunctionCall(): void {
     this.#onSentToPrimary();
     this.#invalidateSettings(false);
-    if (this.cachesResults) this.#session.router.catalog.clearTemporaries();
+    if (this.cachesResults) this.#session.router.catalog.temporaries.invalidate();
     this.#changes.onFunctionCall();
   }
 

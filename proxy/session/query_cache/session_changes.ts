@@ -182,7 +182,7 @@ export class SessionChanges {
 
   #invalidateIfDdl(): void {
     if (this.#names && this.#cache.invalidateIfDdl(this.#database, this.#names))
-      this.#session.router.catalog.invalidate();
+      this.#session.router.catalog.invalidation.invalidateDatabase();
   }
 
   /** A function will be called by its OID. */

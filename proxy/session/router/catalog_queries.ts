@@ -6,7 +6,8 @@
 import type { Log } from "../../../core/base/ports.ts";
 import type { NodeId } from "../../../core/base/state.ts";
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
-import type { LookupQuery, SessionCatalog } from "../../catalog/lookups/session_catalog.ts";
+import type { LookupQuery } from "../../catalog/lookups/lookup_queries.ts";
+import type { SessionCatalog } from "../../catalog/lookups/session_catalog.ts";
 import { isModelLookup } from "../../catalog/lookups/session_model.ts";
 import type { CatalogLookup } from "../../routing/catalog_lookups.ts";
 import type { PreparedStatements } from "../../routing/prepared_statements.ts";
@@ -60,7 +61,7 @@ export class CatalogQueries {
    */
   queryOf(lookups: readonly CatalogLookup[], node: NodeId, mayTakeSnapshot = false): LookupQuery {
     this.#queried = true;
-    const query = this.#catalog.beginLookup(lookups, node, mayTakeSnapshot);
+    const query = this.#catalog.queries.begin(lookups, node, mayTakeSnapshot);
     this.#sql = query.sql;
     return query;
   }
@@ -80,7 +81,7 @@ export class CatalogQueries {
     const { state, primary } = this.#cluster;
     const standby = node !== primary || state.isStandbyView === true;
     const source = { oldSnapshot: this.snapshotIsOld, standby };
-    if (this.#catalog.record(lookups, row, source) && this.#log?.enabled("DEBUG1")) {
+    if (this.#catalog.queries.record(lookups, row, source) && this.#log?.enabled("DEBUG1")) {
       const detail = `Query="${this.#sql}"`;
       this.#log.write("DEBUG1", "committing relation cache to cache storage", { detail });
     }
@@ -100,7 +101,7 @@ export class CatalogQueries {
    * snapshot.
    */
   mayMissDdl(lookups: readonly CatalogLookup[], row: readonly (string | null)[]): boolean {
-    if (!this.snapshotIsOld || !this.#catalog.mayHaveConcurrentDdl) return false;
+    if (!this.snapshotIsOld || !this.#catalog.visibility.mayHaveConcurrentDdl) return false;
     return isolationIn(lookups, row)?.startsWith("read committed") !== true;
   }
 
@@ -134,10 +135,16 @@ export class CatalogQueries {
     if (this.#model === "needed") this.#model = "none";
     const { catalogAccess } = this.#catalog;
     catalogAccess.isSuspended &&= this.#clock() < this.#retryAt;
-    this.#catalog.beginDecision();
+    this.#catalog.columns.beginDecision();
+    this.#catalog.model.isDeciding = true;
     if (!this.#decided) return;
     this.#decided = false;
-    this.#catalog.endDecision();
+    this.#releaseResults();
+  }
+
+  #releaseResults(): void {
+    this.#catalog.temporaries.endDecision();
+    this.#catalog.columns.endDecision();
   }
 
   /** Marks the results as used. */
@@ -151,8 +158,9 @@ export class CatalogQueries {
   onSent(analysis: StatementAnalysis, statements: PreparedStatements): void {
     this.#model = "none";
     if (analysis.statement.kind === "transaction") this.expireIsolation();
-    if (!this.#catalog.dependsOnSettings || !mayChangeSettings(analysis, statements)) return;
-    this.#catalog.invalidateSettings();
+    if (!this.#catalog.columns.dependsOnSettings || !mayChangeSettings(analysis, statements))
+      return;
+    this.#catalog.columns.invalidateSettings();
     this.#decided = true; // the next `beforeDecision` then drops the cached columns
   }
 
@@ -160,7 +168,7 @@ export class CatalogQueries {
   afterPreview(): void {
     this.#queried = false;
     this.#catalog.model.onSent();
-    this.#catalog.endDecision();
+    this.#releaseResults();
   }
 
   /**

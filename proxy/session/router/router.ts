@@ -151,7 +151,7 @@ export class SessionRouter extends SqlDecoder {
       this.session.loadBalanceNode = chooseLoadBalanceNode(this.session, state, rules, draws);
       logChoice(this.#log, this.session.loadBalanceNode);
     }
-    this.catalog.temporariesPossible = options.reset !== true;
+    this.catalog.temporaries.arePossible = options.reset !== true;
     const { loadBalanceNode, lostNodes } = this.session;
     const { sharedRoutes } = options.engine;
     const hasDefaultState =
@@ -242,7 +242,7 @@ export class SessionRouter extends SqlDecoder {
         this.requests?.defersPrimary === true ||
         this.lookups.avoidsPrimary) &&
       this.replaysWal &&
-      this.catalog.canUseStandby &&
+      !this.catalog.visibility.ranDdl &&
       !this.tracksChanges;
     return usesReader && loadBalanceNode !== undefined ? loadBalanceNode : this.routedPrimary;
   }
@@ -327,8 +327,8 @@ export class SessionRouter extends SqlDecoder {
       // The function may be called by a view, which the SQL does not reveal.
       if (route.why === "writing_function") {
         if (this.fence !== undefined && this.session.hasBegun) this.session.recordWrite("data");
-        if (!this.catalog.temporariesPossible) this.stateless.invalidate();
-        this.catalog.recordTempChange("created");
+        if (!this.catalog.temporaries.arePossible) this.stateless.invalidate();
+        this.catalog.temporaries.recordChange("created");
       }
       if (this.#log?.enabled("DEBUG1"))
         logNotBalanced(this.#log, route, analysis, this.#writes, this.#engine.redact?.(sql) ?? sql);
@@ -336,7 +336,7 @@ export class SessionRouter extends SqlDecoder {
     // A view's function may create a temporary table, regardless of why the read goes to the
     // primary.
     if (route.kind === "nodes" && !isBalanced(route.why) && analysis.readTables.length > 0)
-      this.catalog.recheckTemporaries();
+      this.catalog.temporaries.recheck();
     if (route.kind !== "lookup") this.lookups.afterDecision();
     else {
       this.lookups.onLookups(analysis, route.lookups);
@@ -458,14 +458,14 @@ export class SessionRouter extends SqlDecoder {
   onSent(analysis: StatementAnalysis): void {
     this.lastRouted = analysis;
     const mayCreate = mayCreateTemporary(analysis) && !onlySetsLocally(analysis);
-    if ((mayCreate && !this.catalog.temporariesPossible) || this.#mayChangeRoutes(analysis))
+    if ((mayCreate && !this.catalog.temporaries.arePossible) || this.#mayChangeRoutes(analysis))
       this.stateless.invalidate();
-    if (mayCreate) this.catalog.recordTempChange("created");
-    else if (discardsAll(analysis.statement)) this.catalog.recordTempChange("discarded");
+    if (mayCreate) this.catalog.temporaries.recordChange("created");
+    else if (discardsAll(analysis.statement)) this.catalog.temporaries.recordChange("discarded");
     this.inferredState?.onSent(analysis);
-    this.catalog.onSent(analysis);
+    this.catalog.invalidation.onSent(analysis);
     this.lookups.onSent(analysis, this.statements);
-    if (isAllowedWhenAborted(analysis)) this.catalog.recheckTemporaries();
+    if (isAllowedWhenAborted(analysis)) this.catalog.temporaries.recheck();
     this.session.serializable.onSent(analysis, this.session.hasBegun);
     recordWrittenTables(this.session, analysis, this.rules);
     recordWriteSent(this.session, analysis, this.rules);
@@ -493,7 +493,7 @@ export class SessionRouter extends SqlDecoder {
   onReady(status: TransactionStatus): void {
     this.session.onReady(status);
     // In a pipeline each statement can be a separate transaction with separate changes.
-    if (!this.session.hasBegun) this.catalog.transactionEnded();
+    if (!this.session.hasBegun) this.catalog.invalidation.transactionEnded();
   }
 
   onTransactionOver(): void {
@@ -517,7 +517,10 @@ export class SessionRouter extends SqlDecoder {
     if (this.session.mayHaveCreatedTemp) this.#checkTempTables();
     if (!this.session.hasBegun) this.session.serializable.onCommitted(analysis);
     if (rules.dmlAdaptive) this.#recordTables(analysis, failed);
-    this.catalog.onSuccess(analysis, this.session.hasBegun && !isChained(analysis.statement));
+    this.catalog.invalidation.onSuccess(
+      analysis,
+      this.session.hasBegun && !isChained(analysis.statement),
+    );
   }
 
   /** The query string failed, but effects before the error may persist. */
@@ -525,7 +528,7 @@ export class SessionRouter extends SqlDecoder {
     this.stateless.invalidate();
     recordPartialSuccess(this.session, analysis, this.rules, this.catalog);
     if (this.rules.dmlAdaptive) this.#recordTables(analysis, false);
-    this.catalog.trackDdl(analysis, this.session.hasBegun);
+    this.catalog.invalidation.trackDdl(analysis, this.session.hasBegun);
   }
 
   #recordTables(analysis: StatementAnalysis, hadFailed: boolean): void {
@@ -589,7 +592,7 @@ export class SessionRouter extends SqlDecoder {
   /** A function may have created a temporary table that shadows a cached one. */
   invalidateTempTables(): void {
     this.stateless.invalidate();
-    this.catalog.clearTemporaries();
+    this.catalog.temporaries.invalidate();
   }
 
   onError(inTransaction: boolean): void {

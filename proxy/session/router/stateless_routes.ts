@@ -95,15 +95,15 @@ export class StatelessRoutes {
         return { kind: "lookup", lookups: [], freshness: visibility };
     }
     const { catalog, lookups } = this.#router;
-    catalog.takeExpiry();
+    catalog.usedEntries.takeExpiry();
     const route = this.#router.decide(analysis, sql, protocol);
     if (cached !== undefined || route.kind !== "nodes") return route;
     const unfenced = this.#withoutFence(route);
     if (!this.#isCacheable(unfenced)) return route;
     if (lookups.areActive || showsPrepared(analysis.readTables)) return route;
-    const until = Math.min(now + ROUTE_TTL_MS, catalog.takeExpiry());
+    const until = Math.min(now + ROUTE_TTL_MS, catalog.usedEntries.takeExpiry());
     this.#cache.add(analysis, unfenced, dependencies, until);
-    this.#cache.dependOn(catalog.takeSource());
+    this.#cache.dependOn(catalog.usedEntries.takeSource());
     return route;
   }
 
@@ -129,7 +129,7 @@ export class StatelessRoutes {
   }
 
   #decideInTransaction(analysis: StatementAnalysis, sql: string, protocol: Protocol): Route {
-    this.#router.catalog.takeExpiry();
+    this.#router.catalog.usedEntries.takeExpiry();
     const route = this.#router.decide(analysis, sql, protocol);
     this.onDecided();
     return route;
@@ -140,8 +140,8 @@ export class StatelessRoutes {
    */
   onDecided(): void {
     const { catalog } = this.#router;
-    this.#cache.expireBy(catalog.takeExpiry());
-    this.#cache.dependOn(catalog.takeSource());
+    this.#cache.expireBy(catalog.usedEntries.takeExpiry());
+    this.#cache.dependOn(catalog.usedEntries.takeSource());
   }
 
   /**

@@ -76,7 +76,7 @@ export class StatementRewriter {
   }
 
   readonly #rewriteContext: RewriteContext = {
-    columnsOf: (table) => this.#deps.catalog.columns(table),
+    columnsOf: (table) => this.#deps.catalog.columns.of(table),
     addedParameters: (name) => this.#deps.statements.infoOf(name)?.added ?? none,
   };
 
@@ -99,7 +99,7 @@ export class StatementRewriter {
   reprepare(name: string): void {
     const prepared = this.#deps.statements.bySql(name);
     if (prepared === undefined) return;
-    const filled = prepared.fills.map((table) => this.#deps.catalog.columns(table));
+    const filled = prepared.fills.map((table) => this.#deps.catalog.columns.of(table));
     if (!needsReprepare(prepared.targetColumns, filled)) return;
     const renewed = this.#preparedAs(prepared.sql);
     if (!areSameSql([renewed.text, ...renewed.added], [prepared.text, ...prepared.added]))
@@ -130,7 +130,7 @@ export class StatementRewriter {
     const { insertLock: enabled, readBit } = this.#deps.rules();
     const locks: InsertLock[] = [];
     for (const target of targets) {
-      const table = this.#deps.catalog.columns(target);
+      const table = this.#deps.catalog.columns.of(target);
       if (table === undefined || table.columns.length === 0) continue;
       const trimmed = readBit !== READ_AS_WRITTEN;
       const lock = insertLockOf({ text: sql, trimmed, enabled, table });

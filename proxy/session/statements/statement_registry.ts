@@ -258,7 +258,7 @@ export class StatementRegistry<S extends Prepared = Prepared>
   ): void {
     for (const prepare of prepares) {
       const created = new SqlStatement(prepare, analysis, nodes);
-      created.targetColumns = created.fills.map((table) => catalog.columns(table));
+      created.targetColumns = created.fills.map((table) => catalog.columns.of(table));
       created.rewrite(rewritten?.get(prepare.sql) ?? created);
       this.#add(created);
     }

@@ -363,7 +363,7 @@ function committing(
   end = "COMMIT",
 ): { fixture: Fixture; link: NodeLink } {
   const fixture = new Fixture({ nodes, mode: "native_replication", random: () => 0.5 });
-  fixture.router.catalog.recordDeferredKeys(false, 0, false);
+  fixture.router.catalog.deferredKeys.record(false, 0, false);
   for (const sql of ["BEGIN", "INSERT INTO t VALUES (1)"]) {
     fixture.send(query(sql));
     fixture.settle();

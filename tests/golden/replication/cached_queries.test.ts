@@ -16,7 +16,7 @@ function textsForOther(texts: readonly string[]): string[] {
   const pending: [node: number, bytes: Uint8Array][] = [];
   const onNode = (node: number, bytes: Uint8Array) => void pending.push([node, bytes]);
   const fixture = new Fixture({ nodes: 2, mode: "native_replication", onNode });
-  fixture.router.catalog.recordDeferredKeys(false, 0, false);
+  fixture.router.catalog.deferredKeys.record(false, 0, false);
   const got: string[] = [];
   for (const sql of texts) {
     fixture.send(queryMessage(sql));

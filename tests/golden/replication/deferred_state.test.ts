@@ -5,9 +5,9 @@ import { Cluster } from "../replicating_pair.ts";
 test("the session may have temporary tables after its first write", () => {
   const cluster = new Cluster();
   const { catalog } = cluster.fixture.router;
-  catalog.temporariesPossible = false;
+  catalog.temporaries.arePossible = false;
   for (const sql of ["BEGIN", "UPDATE t SET n = 1", "COMMIT"]) cluster.respond(`Q ${sql}`);
-  expect(catalog.temporariesPossible).toBe(true);
+  expect(catalog.temporaries.arePossible).toBe(true);
 });
 
 test.each(["SHOW pool_version", "BEGIN", "COMMIT", "DISCARD ALL", "CREATE DATABASE d"])(

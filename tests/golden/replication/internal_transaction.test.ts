@@ -71,9 +71,9 @@ test.each([
 test("COMMIT AND CHAIN makes DDL visible to all sessions", () => {
   const cluster = new Cluster();
   const { catalog } = cluster.fixture.router;
-  const { generation } = catalog;
+  const { generation } = catalog.database;
   cluster.respond(`Q BEGIN | Q ${alter} | Q COMMIT AND CHAIN`);
-  expect(catalog.generation).toBeGreaterThan(generation);
+  expect(catalog.database.generation).toBeGreaterThan(generation);
 });
 
 test.each(["S", "Q SHOW pool_version", `Q ${read}`])(
@@ -82,11 +82,11 @@ test.each(["S", "Q SHOW pool_version", `Q ${read}`])(
     const cluster = new Cluster();
     const { catalog } = cluster.fixture.router;
     cluster.respond(`${run(alter)} | ${run(read)} | ${run(insert(1))} | H`);
-    const { generation } = catalog;
-    expect(catalog.mayHaveChanged(generation)).toBe(true);
+    const { generation } = catalog.database;
+    expect(catalog.visibility.mayHaveChanged(generation)).toBe(true);
     cluster.respond(end);
-    expect(catalog.generation).toBeGreaterThan(generation);
-    expect(catalog.mayHaveChanged(catalog.generation)).toBe(false);
+    expect(catalog.database.generation).toBeGreaterThan(generation);
+    expect(catalog.visibility.ranDdl).toBe(false);
   },
 );
 

@@ -150,10 +150,10 @@ test("the client gets the commit response while the next write runs, which it ca
 test("metadata cached by other sessions before the commit is invalidated after it", () => {
   const cluster = committing(`${run("ALTER TABLE t ALTER n TYPE int")} | ${write}`);
   const { catalog } = cluster.fixture.router;
-  const { generation } = catalog;
+  const { generation } = catalog.database;
   expect(cluster.respond()).toBe("12C12Ci");
-  expect(catalog.generation).toBeGreaterThan(generation);
-  expect(catalog.mayHaveChanged(catalog.generation)).toBe(false);
+  expect(catalog.database.generation).toBeGreaterThan(generation);
+  expect(catalog.visibility.ranDdl).toBe(false);
 });
 
 test("a notification of the commit comes before its ReadyForQuery", () => {

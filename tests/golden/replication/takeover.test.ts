@@ -6,7 +6,8 @@ import { Cluster, cancelled, insert, read } from "../replicating_pair.ts";
 /** Makes each text unique, since the parser caches its failures. */
 let overflows = 0;
 const changes: Readonly<Record<string, (cluster: Cluster) => void>> = {
-  "DDL invalidates the relation cache": ({ fixture }) => fixture.router.catalog.invalidate(),
+  "DDL invalidates the relation cache": ({ fixture }) =>
+    fixture.router.catalog.invalidation.invalidateDatabase(),
   "the parser is reloading": () => {
     parser.fullAnalysis(`SELECT ${"b+".repeat(200_000)}takeover${overflows++}`, true);
     expect(parser.reloading).toBeDefined();

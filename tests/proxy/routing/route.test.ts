@@ -167,9 +167,8 @@ describe("a route is shared", () => {
 describe("catalog lookups", () => {
   const unknown: CatalogLookups = {
     relation: () => undefined,
-    columns: () => undefined,
-    temporary: () => undefined,
-    anyTemporary: () => undefined,
+    columns: { of: () => undefined },
+    temporaries: { has: () => undefined, hasAny: () => undefined },
     indirectCalls: () => [],
     usesTimeIndirectly: () => false,
     settingsReadBy: () => [],
@@ -1000,7 +999,7 @@ describe("in replication modes", () => {
     const prepare = parser.analysis("PREPARE p AS INSERT INTO t VALUES (1)");
     const view = viewOf(around);
     registry.onSqlDone(prepare, [], view.catalog);
-    const catalog = { ...view.catalog, columns: () => undefined };
+    const catalog = { ...view.catalog, columns: { of: () => undefined } };
     const route = decide("EXECUTE p", { ...around, catalog });
     if (route.kind !== "lookup") throw new Error(`decided ${route.kind}`);
     expect(route.lookups.map(({ kind }) => kind)).toEqual(["columns"]);

@@ -83,12 +83,14 @@ export function catalogOf(known: {
       callsVolatile: known.volatileViews?.includes(name) ?? false,
       sequence: known.sequences?.includes(name) ?? false,
     }),
-    columns: () => noTable,
+    columns: { of: () => noTable },
     indirectCalls: () => [],
     usesTimeIndirectly: () => false,
     settingsReadBy: () => [],
-    temporary: (name) => known.temporary?.has(name) ?? false,
-    anyTemporary: () => known.temporary !== undefined && known.temporary.size > 0,
+    temporaries: {
+      has: (name) => known.temporary?.has(name) ?? false,
+      hasAny: () => known.temporary !== undefined && known.temporary.size > 0,
+    },
     function: ({ name }) => ({
       volatile: known.volatile?.includes(name) ?? false,
       sessionEffect: known.leaves?.[name] ?? "nothing",

@@ -203,7 +203,7 @@ export class ClientParses {
     if (bySql === undefined && placement.isGuess) statement.segment = 0; // the Bind routes it again
     statement.epoch = session.segment.epoch;
     session.cache?.onParse(statement);
-    statement.generation = session.router.catalog.generation;
+    statement.generation = session.router.catalog.database.generation;
     if (!isComplete) statement.origin = "long_parse";
     const mayRepeat = analysis.isStateless || looksStateless(analysis);
     if (name === "" && isComplete && sharing === undefined && mayRepeat)
@@ -295,7 +295,7 @@ export class ClientParses {
    */
   #linkForDuplicate({ shared, on }: Prepared): NodeLink {
     const { nodes, primaryLink, router } = this.#session;
-    const mayUseTemporary = shared !== undefined && router.catalog.temporariesPossible;
+    const mayUseTemporary = shared !== undefined && router.catalog.temporaries.arePossible;
     const holder = nodes.aliveOf(on.slice(0, 1));
     return mayUseTemporary || nodes.mayReplayOwnLock(holder) ? primaryLink : holder;
   }

@@ -4,7 +4,7 @@
  */
 
 import { emptySet, writableSet } from "../../../../core/base/shared_empty.ts";
-import type { LookupQuery } from "../../../catalog/lookups/session_catalog.ts";
+import type { LookupQuery } from "../../../catalog/lookups/lookup_queries.ts";
 import type { Protocol } from "../../../routing/route.ts";
 import {
   closeInternal,

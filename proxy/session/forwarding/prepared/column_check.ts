@@ -194,7 +194,7 @@ export class ColumnCheck {
   #describeNew(statement: Prepared, link: NodeLink): void {
     const found = { statement, link, columns: undefined as Columns };
     this.#found = found;
-    const { generation } = this.#session.router.catalog;
+    const { generation } = this.#session.router.catalog.database;
     const collect = descriptionReader((response, columns) => {
       found.columns = columns;
       // Revalidate the description, so that the next Describe needs no Parse and takes no snapshot.

@@ -46,7 +46,7 @@ export class Descriptions {
   }
 
   #expectDescription(statement: Prepared, link: NodeLink): void {
-    const { generation } = this.#session.router.catalog;
+    const { generation } = this.#session.router.catalog.database;
     const parse = new DescribedParse(statement);
     const pending = this.#session.responses.expectInternal("Describe", link, parse, "errors");
     pending.collect = descriptionReader((response) => {
@@ -84,7 +84,8 @@ export class Descriptions {
     const { response } = description;
     const { router, transaction } = this.#session;
     // The node that prepares the statement must then find the same columns.
-    if (router.catalog.mayHaveChanged(generation)) statement.columns ??= columnsIn(response);
+    if (router.catalog.visibility.mayHaveChanged(generation))
+      statement.columns ??= columnsIn(response);
     if (transaction.rejectsStatements || !hasKnownDependencies(analysis)) return undefined;
     if (mayChangeColumns(analysis) && !this.#isBeforeSnapshot(description)) return undefined;
     const columns = columnsIn(response);
@@ -120,7 +121,7 @@ export class Descriptions {
   #isBeforeSnapshot({ generation }: Description): boolean {
     const { transaction, router } = this.#session;
     const hasSnapshot = transaction.snapshotNode !== undefined;
-    return transaction.isOpen && !hasSnapshot && generation === router.catalog.generation;
+    return transaction.isOpen && !hasSnapshot && generation === router.catalog.database.generation;
   }
 }
 

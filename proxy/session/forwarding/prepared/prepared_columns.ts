@@ -110,7 +110,10 @@ export class PreparedColumns {
   }
 
   #mayDiffer({ analysis, generation }: Prepared): boolean {
-    return this.#session.router.catalog.mayHaveChanged(generation) && mayChangeColumns(analysis);
+    return (
+      this.#session.router.catalog.visibility.mayHaveChanged(generation) &&
+      mayChangeColumns(analysis)
+    );
   }
 
   #describeOld(
@@ -145,9 +148,9 @@ export class PreparedColumns {
     const expected = expectedColumns(statement);
     if (expected === undefined || expected.length === 0) return false;
     const { catalog } = this.#session.router;
-    const { generation } = catalog;
+    const { generation } = catalog.database;
     this.#compare(expected, { link, parsed: statement }, statement.name, () => {
-      if (catalog.canUseStandby) statement.generation = generation;
+      if (!catalog.visibility.ranDdl) statement.generation = generation;
     });
     return true;
   }

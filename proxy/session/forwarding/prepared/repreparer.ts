@@ -128,7 +128,7 @@ export class Repreparer {
     if (shared === undefined || statements === undefined) return;
     if (this.#pendingParses?.get(shared) === statement) this.#pendingParses.delete(shared);
     if (this.#pendingParses?.size === 0) this.#pendingParses = undefined;
-    const hasChanged = this.#session.router.catalog.mayHaveChanged(statement.generation);
+    const hasChanged = this.#session.router.catalog.visibility.mayHaveChanged(statement.generation);
     const isShareable = statements.parsed(link, shared, failed) && !hasChanged;
     statement.isDescriptionValid ??= isShareable;
     if (outcome !== "failed") return;

@@ -90,7 +90,7 @@ function promote({ ports, router }: SharedCopiesContext, statement: Prepared): v
   const type = response && entry.typeOf(response);
   // A copy must have the columns of the client's own Parse, even if it never asked for them.
   if (!statement.isBare) statement.columns ??= type?.columns;
-  entry.onGeneration(router.catalog.generation + (ports.statements?.versionChanges ?? 0));
+  entry.onGeneration(router.catalog.database.generation + (ports.statements?.versionChanges ?? 0));
   entry.validate(sql, type?.response);
   statement.promote(type?.signature);
 }

@@ -66,7 +66,7 @@ export class DeferredState {
         analysis.fastPathKind === "begin" &&
         analysis.isStateless &&
         analysis.serializes === "nothing";
-      if (opens && !router.writesAffectRouting && router.catalog.temporariesPossible)
+      if (opens && !router.writesAffectRouting && router.catalog.temporaries.arePossible)
         this.#begin = analysis;
       else router.onSent(analysis);
     }

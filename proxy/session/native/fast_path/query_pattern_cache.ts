@@ -97,7 +97,7 @@ export class QueryPatternCache {
   }
 
   get #generation(): number {
-    return this.#session.router.catalog.generation;
+    return this.#session.router.catalog.database.generation;
   }
 
   #matching(bytes: Uint8Array): CachedQuery | undefined {

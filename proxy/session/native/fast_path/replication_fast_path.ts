@@ -126,7 +126,7 @@ export class ReplicationFastPath {
    */
   #needsChecks({ fastPathKind }: StatementAnalysis): boolean {
     const { router, group } = this.#session;
-    if (fastPathKind !== "commit" || router.catalog.hasDeferredKeys === false) return false;
+    if (fastPathKind !== "commit" || router.catalog.deferredKeys.exist === false) return false;
     return (
       group.members.length > 1 && (this.deferredState.hasWrite || router.transaction.wroteData)
     );

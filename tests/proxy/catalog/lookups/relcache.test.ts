@@ -55,18 +55,24 @@ function start(options = {}): void {
 }
 beforeEach(() => start());
 
+function beginDecision({ columns, model }: SessionCatalog): void {
+  columns.beginDecision();
+  model.isDeciding = true;
+}
+
 function learn(session: SessionCatalog, lookup: CatalogLookup, code: string) {
-  session.beginLookup([lookup], primary);
-  session.record([lookup], [code], { oldSnapshot: false, standby: false });
-  session.endDecision();
+  session.queries.begin([lookup], primary);
+  session.queries.record([lookup], [code], { oldSnapshot: false, standby: false });
+  session.temporaries.endDecision();
+  session.columns.endDecision();
 }
 
 /** Runs one query of the model on a server with this schema. `meanwhile` runs before its response. */
 function step(session: SessionCatalog, schema: Schema, node = primary, meanwhile = () => {}): void {
   const lookups = [askTable, askFunction];
-  const { sql } = session.beginLookup(lookups, node);
+  const { sql } = session.queries.begin(lookups, node);
   meanwhile();
-  session.record(lookups, [catalogValue(sql, schema) ?? ""], {
+  session.queries.record(lookups, [catalogValue(sql, schema) ?? ""], {
     oldSnapshot: false,
     standby: false,
   });
@@ -75,13 +81,13 @@ function step(session: SessionCatalog, schema: Schema, node = primary, meanwhile
 /** Decides on a statement that calls f, and sends it. Returns whether f is volatile, and the number of queries. */
 function call(session: SessionCatalog, schema: Schema, meanwhile = () => {}) {
   let queries = 0;
-  session.beginDecision();
+  beginDecision(session);
   for (; session.function(called) === undefined; queries++) {
     expect(queries).toBeLessThan(10);
     step(session, schema, primary, meanwhile);
   }
   const result = [session.function(called)?.volatile, queries];
-  session.onSent(succeeded("nothing"));
+  session.invalidation.onSent(succeeded("nothing"));
   return result;
 }
 
@@ -102,8 +108,8 @@ describe("the model", () => {
 
   test("is checked after DDL, and read again only if it has changed", () => {
     call(mine, stable);
-    mine.onSuccess(succeeded("catalog"), false);
-    mine.transactionEnded();
+    mine.invalidation.onSuccess(succeeded("catalog"), false);
+    mine.invalidation.transactionEnded();
     expect(known()).toEqual([undefined, undefined]);
     expect(call(other, stable)).toEqual([false, 1]);
     cache.invalidate("db");
@@ -115,13 +121,13 @@ describe("the model", () => {
     now += 999;
     expect(known()).toEqual([false, false]);
     now += 1;
-    for (const session of [mine, other]) session.beginDecision();
+    for (const session of [mine, other]) beginDecision(session);
     expect(known()).toEqual([undefined, undefined]);
     step(mine, stable, primary, () => expect(other.function(called)?.volatile).toBe(false));
     now += 1000;
-    const { generation } = mine;
+    const { generation } = mine.database;
     expect(call(mine, volatile)).toEqual([true, 4]);
-    expect(mine.generation).toBe(generation + 1);
+    expect(mine.database.generation).toBe(generation + 1);
   });
 
   test("a check that starts with a comparison of snapshots is finished", () => {
@@ -139,7 +145,7 @@ describe("the model", () => {
   test("is polled on a standby, and read on the primary if they differ", () => {
     call(mine, stable);
     now += 60_000;
-    mine.beginDecision();
+    beginDecision(mine);
     expect(mine.model.isOnlyDue([askFunction])).toBe(true);
     step(mine, stable, standby);
     expect(known()).toEqual([false, false]);
@@ -160,21 +166,21 @@ describe("the model", () => {
 
   test("is private in a transaction that ran DDL", () => {
     call(mine, stable);
-    mine.onSuccess(succeeded("catalog"), true);
-    expect([...known(), mine.canUseStandby]).toEqual([undefined, false, false]);
+    mine.invalidation.onSuccess(succeeded("catalog"), true);
+    expect([...known(), !mine.visibility.ranDdl]).toEqual([undefined, false, false]);
     call(mine, volatile);
     expect(known()).toEqual([true, false]);
-    mine.transactionEnded();
-    expect([...known(), mine.canUseStandby]).toEqual([undefined, undefined, true]);
+    mine.invalidation.transactionEnded();
+    expect([...known(), !mine.visibility.ranDdl]).toEqual([undefined, undefined, true]);
   });
 
   test("is private in a snapshot that may lack DDL, and shared from the next one", () => {
     hasOldSnapshot = true;
     cache.invalidate("db");
-    mine.transactionEnded(); // in a pipeline the next transaction may have begun long before
+    mine.invalidation.transactionEnded(); // in a pipeline the next transaction may have begun long before
     call(mine, stable);
     expect(known()).toEqual([false, undefined]);
-    mine.transactionEnded();
+    mine.invalidation.transactionEnded();
     call(mine, volatile);
     expect(known()).toEqual([true, true]);
   });
@@ -183,7 +189,7 @@ describe("the model", () => {
     "is private in a snapshot that may be imported: %j",
     (info) => {
       hasOldSnapshot = true;
-      mine.onSuccess({ ...succeeded("nothing"), ...info }, true);
+      mine.invalidation.onSuccess({ ...succeeded("nothing"), ...info }, true);
       call(mine, stable);
       expect(known()).toEqual([false, undefined]);
     },
@@ -204,21 +210,21 @@ describe("the model", () => {
   });
 
   test("is invalidated again at the Sync that commits pipelined DDL", () => {
-    mine.onSuccess(succeeded("catalog"), false);
-    mine.onSuccess(succeeded("nothing"), false);
+    mine.invalidation.onSuccess(succeeded("catalog"), false);
+    mine.invalidation.onSuccess(succeeded("nothing"), false);
     call(mine, volatile);
     expect(other.function(called)).toBeUndefined();
     call(other, stable);
-    mine.transactionEnded();
+    mine.invalidation.transactionEnded();
     expect(other.function(called)).toBeUndefined();
   });
 
   test("is invalidated when any database is created or dropped, since names can be reused", () => {
     const elsewhere = newSession("elsewhere");
     call(elsewhere, stable);
-    mine.onSuccess(succeeded("catalog"), false);
+    mine.invalidation.onSuccess(succeeded("catalog"), false);
     expect(elsewhere.relation(table)).toBeDefined();
-    mine.onSuccess(succeeded("databases"), false);
+    mine.invalidation.onSuccess(succeeded("databases"), false);
     expect(elsewhere.relation(table)).toBeUndefined();
   });
 
@@ -229,7 +235,7 @@ describe("the model", () => {
       true,
       true,
     ]);
-    expect(other.takeExpiry()).toBeLessThan(now);
+    expect(other.usedEntries.takeExpiry()).toBeLessThan(now);
     expect(newSession("db", undefined, true).function(called)).toBeUndefined();
     call(mine, large);
     expect(known()).toEqual([false, false]);
@@ -244,46 +250,49 @@ describe("a session's own entries", () => {
     ["are removed", () => cache.invalidate("db")],
   ])("keep the columns of a decision until the next one, although they %s", (_, lose) => {
     learn(other, askColumns, "[]");
-    mine.temporariesPossible = false;
-    expect(mine.columns(table)).toBeDefined();
+    mine.temporaries.arePossible = false;
+    expect(mine.columns.of(table)).toBeDefined();
     lose();
-    expect(mine.columns(table)).toBeDefined();
-    mine.beginDecision();
-    expect(mine.columns(table)).toBeUndefined();
+    expect(mine.columns.of(table)).toBeDefined();
+    beginDecision(mine);
+    expect(mine.columns.of(table)).toBeUndefined();
   });
 
   test("include the columns with enable_shared_relcache = off, until any DDL", () => {
     start({ shared: false });
-    mine.temporariesPossible = other.temporariesPossible = false;
+    mine.temporaries.arePossible = other.temporaries.arePossible = false;
     learn(mine, askColumns, "[]");
-    expect([mine.columns(table) !== undefined, other.columns(table)]).toEqual([true, undefined]);
-    other.onSuccess(succeeded("catalog"), false);
-    mine.beginDecision();
-    expect(mine.columns(table)).toBeUndefined();
+    expect([mine.columns.of(table) !== undefined, other.columns.of(table)]).toEqual([
+      true,
+      undefined,
+    ]);
+    other.invalidation.onSuccess(succeeded("catalog"), false);
+    beginDecision(mine);
+    expect(mine.columns.of(table)).toBeUndefined();
   });
 
   test("include temporary tables", () => {
     learn(mine, askTemporary, "e");
-    expect([mine.temporary("t"), other.temporary("t")]).toEqual([true, undefined]);
+    expect([mine.temporaries.has("t"), other.temporaries.has("t")]).toEqual([true, undefined]);
   });
 
   test.each([
     ["dropped in a pipeline may be back after its Sync", false, "-"],
     ["created in a transaction may be gone after it", true, "e"],
   ])("a temporary table %s", (_, inTransaction, code) => {
-    mine.onSuccess(succeeded("temporary"), inTransaction);
+    mine.invalidation.onSuccess(succeeded("temporary"), inTransaction);
     learn(mine, askTemporary, code);
-    mine.transactionEnded();
-    expect(mine.temporary("t")).toBeUndefined();
+    mine.invalidation.transactionEnded();
+    expect(mine.temporaries.has("t")).toBeUndefined();
   });
 
   test("a new temporary table does not invalidate the model", () => {
     learn(mine, askTemporary, "-");
     call(mine, stable);
     learn(mine, { kind: "any_temporary" }, "-");
-    expect(mine.anyTemporary()).toBe(false);
-    mine.onSuccess(succeeded("temporary"), false);
-    expect([mine.anyTemporary(), mine.temporary("t")]).toEqual([undefined, undefined]);
+    expect(mine.temporaries.hasAny()).toBe(false);
+    mine.invalidation.onSuccess(succeeded("temporary"), false);
+    expect([mine.temporaries.hasAny(), mine.temporaries.has("t")]).toEqual([undefined, undefined]);
     expect(mine.relation(table)).toBeDefined();
   });
 
@@ -291,13 +300,13 @@ describe("a session's own entries", () => {
     start({ sizeMax: 1 });
     const names = Array.from({ length: 50 }, (_, i) => `t${i}`);
     const lookups = names.map((name): CatalogLookup => ({ kind: "temporary", name }));
-    mine.beginLookup(lookups, primary);
-    mine.record(
+    mine.queries.begin(lookups, primary);
+    mine.queries.record(
       lookups,
       lookups.map(() => "e"),
       { oldSnapshot: false, standby: false },
     );
-    for (const name of names) expect(mine.temporary(name)).toBe(true);
+    for (const name of names) expect(mine.temporaries.has(name)).toBe(true);
   });
 });
 

@@ -22,7 +22,7 @@ function statement(name: string, sql = "SELECT 1"): Prepared {
 
 /** The text has succeeded on the node. */
 function succeed({ statements }: ClientNames, sql: string): void {
-  statements.onSqlDone(parser.analysis(sql), [link.id], { columns: () => undefined });
+  statements.onSqlDone(parser.analysis(sql), [link.id], { columns: { of: () => undefined } });
 }
 
 const portal = (name: string) => new Portal(name, statement("s"), [link], "read", 1);
