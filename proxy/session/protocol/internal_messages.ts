@@ -19,9 +19,6 @@ export const describeOf = (name: string): Uint8Array =>
 export const parseOf = (statement: string, sql: string): Uint8Array =>
   encodeFrontend({ kind: "Parse", statement, sql, parameterTypes: [] });
 
-/** The response kinds of `runInternal`. */
-export const runKinds = ["Parse", "Bind", "Execute", "Close", "Close"] as const;
-
 /** The statement has no parameters. */
 export const bindOf = (portal: string, statement: string): Uint8Array =>
   encodeFrontend({
@@ -39,14 +36,14 @@ export const runMessagesOf = (name: string): readonly Uint8Array[] => [
   encodeFrontend({ kind: "Execute", portal: name, rowsMax: 0 }),
 ];
 
-/** Messages that run an internal statement: Parse, Bind, Execute, Close, Close. */
+/**
+ * Parse, Bind, Execute, Close, Close. In a transaction the portal would outlive its statement and
+ * block reuse of the name.
+ */
 export const runInternal = (sql: string): Uint8Array =>
   Buffer.concat([parseOf(INTERNAL_NAME, sql), ...runMessagesOf(INTERNAL_NAME), closeInternal]);
 
 export const closeInternal = Buffer.concat([closeOf(INTERNAL_NAME, "P"), closeOf(INTERNAL_NAME)]);
-
-/** The response kinds of `closeAndRun`. */
-export const closeAndRunKinds = ["Close", "Close", ...runKinds] as const;
 
 /** Like `runInternal`, but first closes the leftovers of a failed internal statement. */
 export const closeAndRun = (sql: string): Uint8Array =>

@@ -10,11 +10,11 @@ import {
   closeInternal,
   flushMessage,
   runInternal,
-  runKinds,
   syncMessage,
 } from "../../protocol/internal_messages.ts";
-import type { NodeLink, PendingResponse } from "../../protocol/pending_response.ts";
+import type { NodeLink } from "../../protocol/pending_response.ts";
 import { fieldOf } from "../../protocol/server_frames.ts";
+import { expectResponses, sendInternal } from "../queue/internal_sends.ts";
 import type { InternalWait } from "../queue/internal_wait.ts";
 import type { Segment } from "../queue/segment.ts";
 import type { SessionCore } from "../queue/session_core.ts";
@@ -91,11 +91,17 @@ export class InternalQueries {
     const body = [before, sql, after].flat();
     const statements =
       this.#onError?.method === "savepoint" ? [savepointSql, ...body, releaseSql] : body;
-    for (const statement of statements) {
-      if (statement === sql) this.#expect(link, marker).collect = (row) => rows.push(row.slice());
-      else this.#expect(link, queryMarker(session, protocol));
-    }
-    const messages = statements.map(runInternal);
+    this.#clear(link);
+    const collect = (row: Uint8Array) => rows.push(row.slice());
+    const messages = statements.map((statement) => {
+      const run = runInternal(statement);
+      const handling =
+        statement === sql
+          ? { subject: marker, collect }
+          : { subject: queryMarker(session, protocol) };
+      expectResponses(session, link, run, { ...handling, visibility: "errors" });
+      return run;
+    });
     if (link.inSegment) messages.push(flushMessage);
     else {
       const subject = protocol === "simple" ? AWAITED : marker;
@@ -132,8 +138,9 @@ export class InternalQueries {
   /** Runs `sql` within the segment, which a simple query would end. `done` is called on success. */
   run(link: NodeLink, sql: string, done: () => void): void {
     this.#session.observer?.toNode(link.id, sql);
-    this.#expect(link, { kind: "internal_query", failed: () => {}, onResult: done });
-    this.#session.out.send(link, runInternal(sql));
+    this.#clear(link);
+    const subject = { kind: "internal_query", failed: () => {}, onResult: done } as const;
+    sendInternal(this.#session, link, runInternal(sql), { subject, visibility: "errors" });
   }
 
   /**
@@ -145,15 +152,13 @@ export class InternalQueries {
     sql: string,
     onResult: (values: readonly (string | null)[] | undefined) => void,
   ): void {
-    const { observer, responses, out } = this.#session;
+    const { observer, out, router } = this.#session;
     observer?.toNode(link.id, sql);
     this.#clear(link);
-    for (const kind of [...runKinds, "Sync"] as const) {
-      const pending = responses.expectInternal(kind, link);
-      if (kind === "Execute")
-        pending.collect = (row) => onResult(this.#session.router.decodeRow(row));
-    }
-    out.append(link, Buffer.concat([runInternal(sql), syncMessage]));
+    const messages = Buffer.concat([runInternal(sql), syncMessage]);
+    const collect = (row: Uint8Array) => onResult(router.decodeRow(row));
+    expectResponses(this.#session, link, messages, { collect });
+    out.append(link, messages);
   }
 
   /** A failed internal statement may still be prepared on this node. */
@@ -180,25 +185,7 @@ export class InternalQueries {
     return session.responses.empty && session.nodes.mayFollow(link);
   }
 
-  /** Queues the responses to `runInternal`. Returns the Execute's. */
-  #expect(link: NodeLink, marker: QueryMarker): PendingResponse {
-    const { responses } = this.#session;
-    this.#clear(link);
-    const expect = (kind: "Parse" | "Bind" | "Execute" | "Close") =>
-      responses.expectInternal(kind, link, marker, "errors");
-    expect("Parse");
-    expect("Bind");
-    const response = expect("Execute");
-    // In a transaction the portal would outlive its statement and block reuse of the name.
-    expect("Close");
-    expect("Close");
-    return response;
-  }
-
   #clear(link: NodeLink): void {
-    if (!this.#leftovers.delete(link)) return;
-    const { responses, out } = this.#session;
-    for (let i = 0; i < 2; i++) responses.expectInternal("Close", link);
-    out.send(link, closeInternal);
+    if (this.#leftovers.delete(link)) sendInternal(this.#session, link, closeInternal);
   }
 }

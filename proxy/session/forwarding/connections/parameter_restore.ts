@@ -5,9 +5,10 @@
 
 import type { StatementAnalysis } from "../../../../core/sql/analysis/analyze.ts";
 import { discardsAll } from "../../../../core/sql/syntax/statement.ts";
-import { closeAndRun, closeAndRunKinds } from "../../protocol/internal_messages.ts";
+import { closeAndRun } from "../../protocol/internal_messages.ts";
 import { queryMessage } from "../../protocol/messages.ts";
 import type { NodeLink } from "../../protocol/pending_response.ts";
+import { sendInternal } from "../queue/internal_sends.ts";
 import type { SessionCore } from "../queue/session_core.ts";
 import { ParameterRestore } from "../queue/subjects.ts";
 
@@ -23,27 +24,23 @@ type Ending = "query" | "sync" | "later";
 
 /** Must be called when a statement was sent to `link` to be executed. */
 export function restoreParameters(
-  { out, ports, responses }: ParameterRestoreContext,
+  session: ParameterRestoreContext,
   analysis: StatementAnalysis,
   link: NodeLink,
   ending: Ending,
 ): void {
   if (analysis.settingChanges.length === 0) return;
-  const restoration = ports.leases?.state.restorationAfter(analysis);
+  const restoration = session.ports.leases?.state.restorationAfter(analysis);
   if (restoration === undefined) return;
-  const restore = new ParameterRestore(restoration.reports);
+  const subject = new ParameterRestore(restoration.reports);
   if (ending === "query") {
-    responses.expect("Query", link, restore, "nothing");
-    out.send(link, queryMessage(restoration.statements.join("; ")));
+    sendInternal(session, link, queryMessage(restoration.statements.join("; ")), { subject });
     return;
   }
   // DISCARD ALL has committed, so no later statement of its segment may undo the SETs.
   const commit = ending === "later" && discardsAll(analysis.statement) ? ["COMMIT"] : [];
-  const statements = [...restoration.statements, ...commit];
-  // After an error the server skips the rest of the client's segment, so the client must get it.
-  for (const kind of statements.flatMap(() => closeAndRunKinds))
-    responses.expect(kind, link, restore, "errors");
-  out.send(link, Buffer.concat(statements.map(closeAndRun)));
+  const messages = Buffer.concat([...restoration.statements, ...commit].map(closeAndRun));
+  sendInternal(session, link, messages, { subject, visibility: "errors" });
 }
 
 /**

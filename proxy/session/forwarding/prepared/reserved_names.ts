@@ -5,7 +5,7 @@
 
 import { bindOf, closeOf, INTERNAL_NAME, parseOf } from "../../protocol/internal_messages.ts";
 import { type NodeLink, noLinks } from "../../protocol/pending_response.ts";
-import { type Sender, sendClose } from "../queue/internal_sends.ts";
+import { type Sender, sendClose, sendInternal } from "../queue/internal_sends.ts";
 
 const empty: readonly never[] = [];
 
@@ -29,9 +29,7 @@ export class ReservedNames {
    */
   reserve(link: NodeLink, name: string): void {
     if (!this.free(link, name)) this.#reserved = [...this.#reserved, { name, link }];
-    const { responses, out } = this.#session;
-    responses.expectInternal("Parse", link);
-    out.send(link, parseOf(name, ""));
+    sendInternal(this.#session, link, parseOf(name, ""));
   }
 
   /**
@@ -39,14 +37,9 @@ export class ReservedNames {
    * portal with its transaction.
    */
   reservePortal(link: NodeLink, portal: string): void {
-    const { responses, out } = this.#session;
-    for (const kind of ["Close", "Parse", "Bind", "Close"] as const)
-      responses.expectInternal(kind, link, undefined, "errors");
     const close = closeOf(INTERNAL_NAME);
-    out.send(
-      link,
-      Buffer.concat([close, parseOf(INTERNAL_NAME, ""), bindOf(portal, INTERNAL_NAME), close]),
-    );
+    const messages = [close, parseOf(INTERNAL_NAME, ""), bindOf(portal, INTERNAL_NAME), close];
+    sendInternal(this.#session, link, Buffer.concat(messages), { visibility: "errors" });
   }
 
   /**

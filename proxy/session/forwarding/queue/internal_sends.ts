@@ -1,5 +1,6 @@
 /** Sends internal messages and queues their pending responses. */
 
+import { FRONTEND } from "../../../../core/wire/codes.ts";
 import type { NameTarget } from "../../../../core/wire/frontend.ts";
 import {
   closeOf,
@@ -9,17 +10,62 @@ import {
   parseOf,
   syncMessage,
 } from "../../protocol/internal_messages.ts";
-import type { NodeLink, PendingResponse } from "../../protocol/pending_response.ts";
+import type { NodeLink, PendingResponse, ResponseKind } from "../../protocol/pending_response.ts";
 import { FORCED_ABORT } from "../../protocol/pending_response.ts";
+import { endOfFrame } from "../../protocol/server_frames.ts";
 import type { Outbound } from "./outbound.ts";
 import type { Responses } from "./responses.ts";
-import type { Subject } from "./subjects.ts";
+import type { SequenceSubject, Subject } from "./subjects.ts";
 
 /** The part of a session that sends such messages. */
 export type Sender = {
   readonly responses: Pick<Responses, "expectInternal">;
   readonly out: Pick<Outbound, "send">;
 };
+
+/** What becomes of the responses to internal messages. The callbacks apply to a Query or an Execute. */
+type ResponseHandling = {
+  readonly subject?: SequenceSubject | undefined;
+  /** After an error the server skips the rest of the segment. If that is the client's, it must get the error. */
+  readonly visibility?: "errors";
+  readonly onSuccess?: PendingResponse["onSuccess"];
+  readonly collect?: PendingResponse["collect"];
+};
+
+const responseKinds = new Map<number | undefined, ResponseKind>(
+  (["Query", "Parse", "Bind", "Describe", "Execute", "Close", "Sync"] as const).map((kind) => [
+    FRONTEND[kind],
+    kind,
+  ]),
+);
+
+/** Sends these messages, and hides their responses. */
+export function sendInternal(
+  sender: Sender,
+  link: NodeLink,
+  messages: Uint8Array,
+  handling?: ResponseHandling,
+): void {
+  expectResponses(sender, link, messages, handling);
+  sender.out.send(link, messages);
+}
+
+/** Like `sendInternal`, if the caller sends the messages in one write with others. */
+export function expectResponses(
+  { responses }: Pick<Sender, "responses">,
+  link: NodeLink,
+  messages: Uint8Array,
+  handling?: ResponseHandling,
+): void {
+  for (let at = 0; at < messages.length; at = endOfFrame(messages, at)) {
+    const kind = responseKinds.get(messages[at]);
+    if (kind === undefined) continue;
+    const pending = responses.expectInternal(kind, link, handling?.subject, handling?.visibility);
+    if (kind !== "Query" && kind !== "Execute") continue;
+    pending.onSuccess = handling?.onSuccess;
+    pending.collect = handling?.collect;
+  }
+}
 
 /** Ends the node's segment with an internal Sync. */
 export function sendSync(

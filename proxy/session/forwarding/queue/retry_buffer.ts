@@ -2,18 +2,17 @@
  * Buffers the pending requests, to send them again if their server fails or they are evicted. The bytes
  * are copied because receive buffers are reused.
  */
-import { FRONTEND } from "../../../../core/wire/codes.ts";
-import { endOfFrame } from "../../protocol/server_frames.ts";
+import { noBytes } from "../../protocol/partial_frame.ts";
+import { endOfRequest } from "../../protocol/request_boundaries.ts";
 
 /** Longer requests are not retried. */
 const SIZE_MAX = 1024 * 1024;
 /** Limits the memory of an idle session. */
 const RETAINED_SIZE_MAX = 16_384;
 const SIZE_MIN = 512;
-const empty = new Uint8Array(0);
 
 export class RetryBuffer {
-  #bytes = empty;
+  #bytes = noBytes;
   #size = 0;
   #isComplete = false;
   /** Where the buffered messages start in the current chunk. */
@@ -29,7 +28,7 @@ export class RetryBuffer {
   /** Called when no response is pending. */
   clear(): void {
     this.begin(false);
-    if (this.#bytes.length > RETAINED_SIZE_MAX) this.#bytes = empty;
+    if (this.#bytes.length > RETAINED_SIZE_MAX) this.#bytes = noBytes;
   }
 
   /** Called for a message that must not be retried. */
@@ -64,17 +63,10 @@ export class RetryBuffer {
   /** The last `count` complete requests and any later messages. Undefined if not all are buffered. */
   last(count: number): Uint8Array | undefined {
     if (!this.#isComplete) return undefined;
-    const starts = [0];
-    for (let at = 0; at < this.#size;) {
-      const type = this.#bytes[at] as number;
-      at = endOfFrame(this.#bytes, at);
-      if (endsRequest(type)) starts.push(at);
-    }
+    const bytes = this.#bytes.subarray(0, this.#size);
+    const starts: number[] = [];
+    for (let at = 0; at <= bytes.length; at = endOfRequest(bytes, at)) starts.push(at);
     const first = starts.at(-1 - count);
-    return first !== undefined ? this.#bytes.slice(first, this.#size) : undefined;
+    return first !== undefined ? bytes.slice(first) : undefined;
   }
 }
-
-/** Query, Sync and FunctionCall are answered with ReadyForQuery. */
-const endsRequest = (type: number): boolean =>
-  type === FRONTEND.Query || type === FRONTEND.Sync || type === FRONTEND.FunctionCall;

@@ -8,7 +8,6 @@ import type { StatementAnalysis } from "../../../../core/sql/analysis/statement_
 import { mustPrecedeQueries, takesSnapshot } from "../../protocol/effects.ts";
 import {
   closeAndRun,
-  closeAndRunKinds,
   closeInternal,
   closeOf,
   flushMessage,
@@ -19,7 +18,7 @@ import {
 import type { NodeLink, Visibility } from "../../protocol/pending_response.ts";
 import { IDLE } from "../../protocol/pending_response.ts";
 import { endsWithoutChain } from "../../protocol/transaction_ends.ts";
-import { sendAbort, sendSync } from "./internal_sends.ts";
+import { sendAbort, sendInternal, sendSync } from "./internal_sends.ts";
 import type { SessionCore } from "./session_core.ts";
 import { BEFORE_QUERY } from "./subjects.ts";
 
@@ -28,17 +27,15 @@ type SegmentContext = Pick<
   "ports" | "responses" | "out" | "transaction" | "primaryLink"
 >;
 
-const snapshotMessages = Buffer.concat([
-  closeInternal,
-  parseOf(INTERNAL_NAME, "SELECT 1"),
-  closeOf(INTERNAL_NAME),
-]);
-
 /** Run on the primary to mirror the segment's work on a standby, so that it rejects what a single server would. */
 const equivalents = {
-  snapshot: { kinds: ["Close", "Close", "Parse", "Close"], messages: snapshotMessages },
-  ran: { kinds: closeAndRunKinds, messages: closeAndRun("SHOW transaction_isolation") },
-  read: { kinds: closeAndRunKinds, messages: closeAndRun("SELECT 1") },
+  snapshot: Buffer.concat([
+    closeInternal,
+    parseOf(INTERNAL_NAME, "SELECT 1"),
+    closeOf(INTERNAL_NAME),
+  ]),
+  ran: closeAndRun("SHOW transaction_isolation"),
+  read: closeAndRun("SELECT 1"),
 } as const;
 
 /**
@@ -165,13 +162,11 @@ export class Segment {
    * or COMMIT PREPARED.
    */
   #mirrorOnPrimary(subject?: typeof BEFORE_QUERY): boolean {
-    const { transaction, primaryLink, responses, out } = this.#session;
+    const { transaction, primaryLink } = this.#session;
     const work = this.#standbyWork;
     if (transaction.isOpen || work === "nothing") return false;
     this.#standbyWork = "nothing";
-    const { kinds, messages } = equivalents[work];
-    for (const kind of kinds) responses.expectInternal(kind, primaryLink, subject);
-    out.send(primaryLink, messages);
+    sendInternal(this.#session, primaryLink, equivalents[work], { subject });
     return true;
   }
 

@@ -25,7 +25,7 @@ interface SubjectByKind {
 }
 
 /** Subjects shared by a sequence of internal messages. */
-type SequenceSubject = QueryMarker | typeof REPLAY | ParameterRestore | typeof BEFORE_QUERY;
+export type SequenceSubject = QueryMarker | typeof REPLAY | ParameterRestore | typeof BEFORE_QUERY;
 
 export type Subject<K extends ResponseKind = ResponseKind> =
   SubjectByKind[K] | SequenceSubject | undefined;

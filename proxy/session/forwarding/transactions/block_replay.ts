@@ -7,6 +7,7 @@ import { queryMessage } from "../../protocol/messages.ts";
 import { concatenated } from "../../protocol/partial_frame.ts";
 import type { NodeLink } from "../../protocol/pending_response.ts";
 import { IDLE, IN_TRANSACTION } from "../../protocol/pending_response.ts";
+import { expectResponses } from "../queue/internal_sends.ts";
 import type { SessionCore } from "../queue/session_core.ts";
 import { MOVE, REPLAY } from "../queue/subjects.ts";
 import { readOnlyBegin } from "./replay_messages.ts";
@@ -23,6 +24,8 @@ export type BlockReplayContext = Pick<
 export type Follower = "segment" | "query" | "nothing";
 
 const rollbackMessage = queryMessage("ROLLBACK");
+const followed = { subject: REPLAY, visibility: "errors" } as const;
+const awaited = { subject: REPLAY } as const;
 
 export function sendReplay(
   session: BlockReplayContext,
@@ -32,34 +35,33 @@ export function sendReplay(
 ): void {
   const { names, observer, out, ports, router } = session;
   const begin = isReadOnly ? readOnlyBegin(router.transaction.isolation) : log.beginMessages;
-  for (const { sql, analysis } of [log.begin, ...log.entries]) {
+  const entries = [{ ...log.begin, messages: begin }, ...log.entries];
+  for (const { sql, analysis, messages } of entries) {
     const reason = analysis.statement.kind === "transaction" ? analysis.reason : "session_setting";
     // The pool must see each statement before it is recorded, as for the client's own.
     if (analysis !== log.begin.analysis) ports.leases?.beforeStatement(analysis, sql, false);
     observer?.toNode(link.id, sql);
     ports.recorder.sent(link, "Execute", sql, analysis, reason);
-    expectReplayed(session, link, isFollowed);
+    expectReplayed(session, link, messages, isFollowed);
   }
   if (log.needsPrimary) {
     link.uninspected = "uncommitted";
     router.onSettingsUnknown();
   }
   names.statements.parsed("")?.evictFrom(link);
-  const messages = concatenated([begin, ...log.entries.map((entry) => entry.messages)]);
-  if (isFollowed) out.sendReplay(link, messages, 1 + log.entries.length);
+  const messages = concatenated(entries.map((entry) => entry.messages));
+  if (isFollowed) out.sendReplay(link, messages, entries.length);
   else out.send(link, messages);
 }
 
 /** Queues the responses to one replayed statement. */
 export function expectReplayed(
-  { responses }: Pick<BlockReplayContext, "responses">,
+  session: Pick<BlockReplayContext, "responses">,
   link: NodeLink,
+  messages: Uint8Array,
   isFollowed: boolean,
 ): void {
-  const visibility = isFollowed ? "errors" : "nothing";
-  responses.expectInternal("Parse", link, REPLAY, visibility);
-  responses.expectInternal("Bind", link, REPLAY, visibility);
-  responses.expectInternal("Execute", link, REPLAY, visibility);
+  expectResponses(session, link, messages, isFollowed ? followed : awaited);
   link.assumeStatus(IN_TRANSACTION);
 }
 

@@ -9,6 +9,7 @@ import type { TransactionBlock } from "../../../transaction/transaction_block.ts
 import { isDeclarable } from "../../../transaction/transaction_block.ts";
 import { cancelled } from "../../protocol/messages.ts";
 import { FAILED } from "../../protocol/pending_response.ts";
+import { isSimpleRequest } from "../../protocol/request_boundaries.ts";
 import { endOfMessage, notBegin, peekStatement } from "../../statements/peek_statement.ts";
 import type { InternalWait } from "../queue/internal_wait.ts";
 import type { Segment } from "../queue/segment.ts";
@@ -108,7 +109,7 @@ export class Rejections {
     if (waiting !== undefined && this.#tryDefer(waiting, error)) return true;
     this.onWaitingFailed();
     session.stream.dropWaiting();
-    if (isSimple(type)) this.query(error);
+    if (isSimpleRequest(type)) this.query(error);
     else this.failSegment(error);
     return true;
   }
@@ -149,7 +150,7 @@ export class Rejections {
     const { router, stream, transaction, transactions } = this.#session;
     const { waiting } = stream;
     if (waiting === undefined || transaction.isOpen || transaction.hasBegun) return;
-    this.#isSkipping = !isSimple(waiting[0]);
+    this.#isSkipping = !isSimpleRequest(waiting[0]);
     if (boundaryIn(waiting, router) === "begin") transactions.declareFailed();
   }
 
@@ -205,6 +206,3 @@ export class Rejections {
     if (waitingType !== undefined && responses.empty) this.waiting(waitingType, cancelled);
   }
 }
-
-const isSimple = (type: number | undefined): boolean =>
-  type === FRONTEND.Query || type === FRONTEND.FunctionCall;

@@ -166,7 +166,7 @@ export class TransactionManager {
     if (state.name === "declared") {
       this.#block.onOpened(link, state.log, link !== primaryLink);
       if (isPending) {
-        expectReplayed(this.#session, link, true);
+        expectReplayed(this.#session, link, state.log.beginMessages, true);
         nodes.blockNext("all");
       }
     }
