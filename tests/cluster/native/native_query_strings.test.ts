@@ -229,9 +229,10 @@ stringTest(
       const rows = (count: number) =>
         Array.from({ length: count }, (_, n) => (n % 2 ? `(${n}, NULL)` : `(-${n}, NULL::int)`));
       const insert = (count: number) => `INSERT INTO t (id, n) VALUES ${rows(count).join()}`;
-      await run(client, insert(8000), block(insert(8000)));
+      // Just over the 64 kB that pgpool usually parses: the planning time is quadratic in the rows.
+      await run(client, insert(5500), block(insert(5500)));
       const sums = await valuesOn(nodes, "SELECT count(*) || ' ' || min(at) || max(at) FROM t");
-      expect(sums).toEqual([expect.stringMatching(/^16000 /), sums[0]]);
+      expect(sums).toEqual([expect.stringMatching(/^11000 /), sums[0]]);
       const manyTables = Array.from({ length: 2000 }, (_, n) => `INSERT INTO u${n} VALUES (1)`);
       expect(codesOf(await client.query(manyTables.join(";")))).toEqual(["42P01"]);
       expect(pgpool.log()).not.toContain("cannot analyse");

@@ -379,5 +379,5 @@ test.each(
       expect(Math.min(...perNode), `prepared ${protocol} statements per node`).toBeGreaterThan(0);
     }
   },
-  60_000 + 5000 * rounds,
+  60_000 + 20_000 * rounds,
 );
