@@ -110,7 +110,9 @@ class Ledger {
   #copiesOut = false;
   #heard = { began: false, ended: false, error: false };
 
-  note(frame: Frame): void {
+  note(frame: Frame, isPrimaryLost: boolean): void {
+    // A BEGIN that is skipped then counts as lost, even if the server's own error was the cause.
+    this.#mayLackBegin ||= this.sendsBegin && isPrimaryLost;
     const received = decodeBackend(frame);
     switch (received.kind) {
       case "CommandComplete":
@@ -194,8 +196,8 @@ function checkWrites(
   const script = distinct(output);
   const happened: string[] = [];
   const decoder = new FrameDecoder({ bodySizeMax: 0x3fff_ffff });
-  const leakCheck = new Ledger();
-  leakCheck.sendsBegin = script.some((raw) => sqlOf(raw).startsWith("BEGIN"));
+  const ledger = new Ledger();
+  ledger.sendsBegin = script.some((raw) => sqlOf(raw).startsWith("BEGIN"));
   const inputs = new WeakMap<FixtureNode, FrameDecoder>();
   const fixture = new Fixture({
     nodes,
@@ -212,7 +214,7 @@ function checkWrites(
     onClient: (bytes) => {
       for (const frame of decoder.push(bytes.slice())) {
         happened.push(traceBackend(frame));
-        leakCheck.note(frame);
+        ledger.note(frame, fixture.session.primaryLink.lost);
       }
     },
   });
@@ -236,7 +238,7 @@ function checkWrites(
   if (fixture.ended === undefined) fixture.send(stream.slice(at));
   if (!faults.conclude()) return;
   const sqls = script.map(sqlOf);
-  checkData(fixture, leakCheck, script, report);
+  checkData(fixture, ledger, script, report);
   const { ended, session } = fixture;
   if (ended !== undefined) {
     const listened = sqls.some((sql) => sql.startsWith("LISTEN"));
@@ -278,22 +280,20 @@ const sqlOf = (raw: Uint8Array): string => {
 };
 
 /** What the client was told is what is there, and nothing was done twice. */
-function checkData(fixture: Fixture, leakCheck: Ledger, script: Script, report: Report): void {
+function checkData(fixture: Fixture, ledger: Ledger, script: Script, report: Report): void {
   const { store } = fixture;
-  if (leakCheck.contradictions.length > 0) report.fail(leakCheck.contradictions.join(", "));
-  if (leakCheck.committed > store.rows) {
-    report.fail(
-      `${leakCheck.committed} rows are committed, it was told, but there are ${store.rows}`,
-    );
+  if (ledger.contradictions.length > 0) report.fail(ledger.contradictions.join(", "));
+  if (ledger.committed > store.rows) {
+    report.fail(`${ledger.committed} rows are committed, it was told, but there are ${store.rows}`);
   }
   const sqls = script.map(sqlOf);
-  const mayKnow = !leakCheck.isUncertain && fixture.ended === undefined;
+  const mayKnow = !ledger.isUncertain && fixture.ended === undefined;
   if (
     mayKnow &&
     !sqls.some((sql) => /SAVEPOINT|ROLLBACK TO/.test(sql)) &&
-    leakCheck.committed < store.rows
+    ledger.committed < store.rows
   ) {
-    report.fail(`it was told of ${leakCheck.committed} rows, but there are ${store.rows}`);
+    report.fail(`it was told of ${ledger.committed} rows, but there are ${store.rows}`);
   }
   const executions = script.filter((raw) => raw[0] === 0x45).length;
   for (const raw of script) {
