@@ -1,5 +1,5 @@
 /** Runs test files concurrently, and adapts their number to the idle CPU time. */
-import { cpus } from "node:os";
+import { availableParallelism, cpus } from "node:os";
 
 /** More than two cores' worth, because a test often waits for its servers. */
 const MIN_RUNNING = 3;
@@ -55,6 +55,8 @@ export const idleMs = (): number => cpus().reduce((sum, { times }) => sum + time
 /** Returns a scheduler that follows this machine's idle time. */
 export function startScheduler(): Scheduler {
   const scheduler = new Scheduler();
+  // In a container, the idle cores may be those that it cannot use.
+  if (availableParallelism() < cpus().length) return scheduler;
   let last = { at: performance.now(), idle: idleMs() };
   setInterval(() => {
     const now = { at: performance.now(), idle: idleMs() };
