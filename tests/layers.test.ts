@@ -20,7 +20,7 @@ const FORWARDING = `queue connections transactions prepared
 const LAYERS: Record<string, string> = {
   core: `base wire sql/syntax sql/rewrite sql/analysis/code sql/analysis log auth config/*
     failover/* reports/* pcp move`,
-  proxy: `util transport/* session/protocol transaction parser stats server/* auth/* failover/*
+  proxy: `util transport/* protocol transaction parser stats server/* auth/* failover/*
     routing/* catalog/* query_cache session/statements session/router session/query_cache
     session/handler ${FORWARDING} session/native/* session
     pool pool/slots auto_prepare isolation/* pool/shared/* client/* engine workers`,

@@ -8,12 +8,12 @@ import { type Request, requestOfQuery } from "../../core/sql/syntax/parameterize
 import { FRONTEND } from "../../core/wire/codes.ts";
 import { HEADER_SIZE } from "../../core/wire/frame.ts";
 import { encodeFrontend } from "../../core/wire/frontend.ts";
+import { closeOf, syncMessage } from "../protocol/internal_messages.ts";
+import { concatenated } from "../protocol/partial_frame.ts";
+import type { NodeLink } from "../protocol/pending_response.ts";
+import { endOfFrame } from "../protocol/server_frames.ts";
+import { statementRequestAt } from "../protocol/statement_request.ts";
 import { parseKeyOf } from "../server/session_settings.ts";
-import { closeOf, syncMessage } from "../session/protocol/internal_messages.ts";
-import { concatenated } from "../session/protocol/partial_frame.ts";
-import type { NodeLink } from "../session/protocol/pending_response.ts";
-import { endOfFrame } from "../session/protocol/server_frames.ts";
-import { statementRequestAt } from "../session/protocol/statement_request.ts";
 import { int16 } from "../session/statements/parameters.ts";
 import type { ApprovedPlan, FunctionGuard } from "../session/statements/plan_approval.ts";
 import type {

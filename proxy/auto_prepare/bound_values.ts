@@ -1,7 +1,7 @@
 /** Reads the values of a Bind. `values` is its body from the format codes on. */
 import type { ValueLimit } from "../../core/sql/analysis/value_limits.ts";
-import { latin1Text, text } from "../session/protocol/messages.ts";
-import { int32 } from "../session/protocol/server_frames.ts";
+import { latin1Text, text } from "../protocol/messages.ts";
+import { int32 } from "../protocol/server_frames.ts";
 import { int16 } from "../session/statements/parameters.ts";
 
 /** Whether a value may not fit its column. Numbers in binary format are not checked. */

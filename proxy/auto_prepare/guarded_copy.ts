@@ -6,16 +6,16 @@
  */
 
 import type { NodeId } from "../../core/base/state.ts";
-import { closeOf } from "../session/protocol/internal_messages.ts";
+import { closeOf } from "../protocol/internal_messages.ts";
 import {
   bindComplete,
   closeComplete,
   latin1Text,
   parseComplete,
   withPosition,
-} from "../session/protocol/messages.ts";
-import { concatenated, noBytes } from "../session/protocol/partial_frame.ts";
-import { fieldOf } from "../session/protocol/server_frames.ts";
+} from "../protocol/messages.ts";
+import { concatenated, noBytes } from "../protocol/partial_frame.ts";
+import { fieldOf } from "../protocol/server_frames.ts";
 import type { FunctionGuard, Guard } from "../session/statements/plan_approval.ts";
 import type { SharedStatement } from "../session/statements/shared_statements.ts";
 import type { StatementCache, StatementCopy } from "../session/statements/statement_cache.ts";

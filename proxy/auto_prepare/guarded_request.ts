@@ -5,13 +5,13 @@
  */
 
 import { BACKEND, FRONTEND } from "../../core/wire/codes.ts";
-import { describeOf, syncMessage } from "../session/protocol/internal_messages.ts";
-import { concatenated } from "../session/protocol/partial_frame.ts";
-import { IDLE } from "../session/protocol/pending_response.ts";
-import { type Prefix, PrefixedRequest } from "../session/protocol/prefixed_request.ts";
-import { endOfRequest } from "../session/protocol/request_boundaries.ts";
-import type { FilterAction } from "../session/protocol/response_filter.ts";
-import { fieldOf, isAsynchronous } from "../session/protocol/server_frames.ts";
+import { describeOf, syncMessage } from "../protocol/internal_messages.ts";
+import { concatenated } from "../protocol/partial_frame.ts";
+import { IDLE } from "../protocol/pending_response.ts";
+import { type Prefix, PrefixedRequest } from "../protocol/prefixed_request.ts";
+import { endOfRequest } from "../protocol/request_boundaries.ts";
+import type { FilterAction } from "../protocol/response_filter.ts";
+import { fieldOf, isAsynchronous } from "../protocol/server_frames.ts";
 import type { RequestStart } from "../session/statements/statement_sharing.ts";
 import { rollBackSavepoint } from "./savepoint.ts";
 import { SimpleResponse } from "./simple_response.ts";

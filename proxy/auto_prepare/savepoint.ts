@@ -5,13 +5,8 @@
  */
 
 import { encodeFrontend } from "../../core/wire/frontend.ts";
-import {
-  closeAndRun,
-  closeOf,
-  parseOf,
-  syncMessage,
-} from "../session/protocol/internal_messages.ts";
-import { concatenated } from "../session/protocol/partial_frame.ts";
+import { closeAndRun, closeOf, parseOf, syncMessage } from "../protocol/internal_messages.ts";
+import { concatenated } from "../protocol/partial_frame.ts";
 
 const NAME = "pgpool_guard";
 const SAVEPOINT = "pgpool_savepoint";

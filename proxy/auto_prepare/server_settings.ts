@@ -6,10 +6,10 @@
 
 import type { NodeId } from "../../core/base/state.ts";
 import { encodeText } from "../../core/wire/text.ts";
+import { closeOf, parseOf } from "../protocol/internal_messages.ts";
+import { concatenated } from "../protocol/partial_frame.ts";
+import { fieldOf } from "../protocol/server_frames.ts";
 import type { SessionSettings } from "../server/session_settings.ts";
-import { closeOf, parseOf } from "../session/protocol/internal_messages.ts";
-import { concatenated } from "../session/protocol/partial_frame.ts";
-import { fieldOf } from "../session/protocol/server_frames.ts";
 import type { Fingerprint } from "../session/statements/plan_approval.ts";
 import type { StatementCache } from "../session/statements/statement_cache.ts";
 import { GenerationalCache } from "../util/generational_cache.ts";

@@ -1,8 +1,8 @@
 /** Turns the responses to Describe, Execute, Close and Sync into the response to a Query. */
 
 import { BACKEND } from "../../core/wire/codes.ts";
-import { concatenated } from "../session/protocol/partial_frame.ts";
-import type { FilterAction } from "../session/protocol/response_filter.ts";
+import { concatenated } from "../protocol/partial_frame.ts";
+import type { FilterAction } from "../protocol/response_filter.ts";
 
 /** The methods are those of a `ResponseFilter`. */
 export class SimpleResponse {

@@ -12,11 +12,11 @@ import type { SessionStateLevel, StatementAnalysis } from "../../core/sql/analys
 import type { GuardingLease, OutcomeTracker } from "../auto_prepare/preparing_client.ts";
 import { unscanned } from "../catalog/code_effects.ts";
 import { usesCatalog } from "../catalog/statement_reach.ts";
+import type { StatementText } from "../protocol/statement_text.ts";
 import { changedParameters, reportsHotStandby } from "../server/backend.ts";
 import type { ReportedParameters } from "../server/reported_parameters.ts";
 import { createsInTemp, ISOLATION, type SessionSettings } from "../server/session_settings.ts";
 import type { NodeStatementLabel, PooledState, Restoration } from "../session/handler/ports.ts";
-import type { StatementText } from "../session/protocol/statement_text.ts";
 import type { Session } from "../session/session.ts";
 import { ConnectionCompatibility } from "./connection_compatibility.ts";
 import type { ConnectionState } from "./connection_state.ts";

@@ -1,10 +1,10 @@
 /** What a transaction block must repeat on another connection: its BEGIN, local settings and savepoints. */
 
 import type { StatementAnalysis } from "../../core/sql/analysis/statement_analysis.ts";
-import { parseOf, runMessagesOf } from "../session/protocol/internal_messages.ts";
-import { concatenated } from "../session/protocol/partial_frame.ts";
-import type { PendingResponse } from "../session/protocol/pending_response.ts";
-import type { StatementText } from "../session/protocol/statement_text.ts";
+import { parseOf, runMessagesOf } from "../protocol/internal_messages.ts";
+import { concatenated } from "../protocol/partial_frame.ts";
+import type { PendingResponse } from "../protocol/pending_response.ts";
+import type { StatementText } from "../protocol/statement_text.ts";
 
 /** A block with more is fixed to the primary. */
 const ENTRIES_MAX = 16;

@@ -1,7 +1,7 @@
 /** What a statement leaves in its transaction block. */
 
 import type { RouteReason } from "../../core/reports/view/route_reasons.ts";
-import type { NodeLink } from "../session/protocol/pending_response.ts";
+import type { NodeLink } from "../protocol/pending_response.ts";
 
 export type BlockUse =
   /** It runs by itself, outside the block. */

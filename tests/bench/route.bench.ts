@@ -13,7 +13,7 @@ import { nodeId } from "../../core/base/state.ts";
 import { normalizeQuery } from "../../core/sql/syntax/normalize.ts";
 import { RelationCache } from "../../proxy/catalog/lookups/relcache.ts";
 import { StatementParser } from "../../proxy/parser/parser.ts";
-import { text } from "../../proxy/session/protocol/messages.ts";
+import { text } from "../../proxy/protocol/messages.ts";
 import { SessionRouter } from "../../proxy/session/router/router.ts";
 import { loadUncached } from "../core/sql/uncached.ts";
 import { clusterOf, rulesOf, trackingOf } from "../proxy/routing/rules.ts";

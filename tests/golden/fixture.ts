@@ -16,6 +16,8 @@ import type { Config } from "../../core/config/schema.ts";
 import { accessCodes } from "../../proxy/catalog/lookups/catalog_access.ts";
 import { RelationCache } from "../../proxy/catalog/lookups/relcache.ts";
 import { StatementParser } from "../../proxy/parser/parser.ts";
+import type { ByteSink, NodeLink } from "../../proxy/protocol/pending_response.ts";
+import { endOfFrame } from "../../proxy/protocol/server_frames.ts";
 import type { QueryCache } from "../../proxy/query_cache/query_cache.ts";
 import { WalFence } from "../../proxy/routing/fence/wal_fence.ts";
 import type { RecentWrites } from "../../proxy/routing/recent_writes.ts";
@@ -28,8 +30,6 @@ import type {
 } from "../../proxy/session/handler/ports.ts";
 import { SnapshotGate } from "../../proxy/session/handler/snapshots.ts";
 import type { UnnamedBudget } from "../../proxy/session/handler/unnamed_budget.ts";
-import type { ByteSink, NodeLink } from "../../proxy/session/protocol/pending_response.ts";
-import { endOfFrame } from "../../proxy/session/protocol/server_frames.ts";
 import type { CacheDeps } from "../../proxy/session/query_cache/session_cache.ts";
 import { SessionRouter } from "../../proxy/session/router/router.ts";
 import { Session } from "../../proxy/session/session.ts";

@@ -6,7 +6,7 @@ import { describe, expect, test } from "bun:test";
 import type { ClusteringMode } from "../../core/base/state.ts";
 import { encodeBackend, errorResponse } from "../../core/wire/backend.ts";
 import { FrameDecoder } from "../../core/wire/frame.ts";
-import { fieldOf } from "../../proxy/session/protocol/server_frames.ts";
+import { fieldOf } from "../../proxy/protocol/server_frames.ts";
 import { messageOf } from "./conversation.ts";
 import { concat, Fixture, type FixtureNode } from "./fixture.ts";
 import { runDirect } from "./model/model_runner.ts";

@@ -3,8 +3,8 @@
  * statement. Only pgpool's named statements survive a release.
  */
 
+import { IDLE, type NodeLink } from "../../proxy/protocol/pending_response.ts";
 import type { PooledConnections } from "../../proxy/session/handler/ports.ts";
-import { IDLE, type NodeLink } from "../../proxy/session/protocol/pending_response.ts";
 import type { Session } from "../../proxy/session/session.ts";
 import type { StatementCache } from "../../proxy/session/statements/statement_cache.ts";
 import type { StatementSharing } from "../../proxy/session/statements/statement_sharing.ts";

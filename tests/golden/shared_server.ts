@@ -8,7 +8,7 @@ import { type Frame, FrameDecoder } from "../../core/wire/frame.ts";
 import { decodeFrontend } from "../../core/wire/frontend.ts";
 import { encodeText } from "../../core/wire/text.ts";
 import { channelsSql } from "../../proxy/pool/shared/listen/notifications.ts";
-import { parseOf } from "../../proxy/session/protocol/internal_messages.ts";
+import { parseOf } from "../../proxy/protocol/internal_messages.ts";
 import { noCodeRow } from "../proxy/isolation/code/no_code.ts";
 import { ModelPostgres } from "./model/model_postgres.ts";
 import { query } from "./model/model_scripts.ts";

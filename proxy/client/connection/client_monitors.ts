@@ -5,7 +5,7 @@
 
 import type { PoolSettings } from "../../../core/config/pools/resolve.ts";
 import type { ClientLeases } from "../../pool/shared/lease/client_leases.ts";
-import type { ByteSink } from "../../session/protocol/pending_response.ts";
+import type { ByteSink } from "../../protocol/pending_response.ts";
 import type { EngineServices } from "../engine_services.ts";
 import { resolveRequest } from "../login/pool_request.ts";
 import {

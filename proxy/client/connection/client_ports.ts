@@ -5,6 +5,8 @@ import type { AdminResponse } from "../../../core/reports/show/response.ts";
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import type { SignalFunction } from "../../../core/sql/analysis/signal_calls.ts";
 import type { ClientLeases } from "../../pool/shared/lease/client_leases.ts";
+import type { OwnPid } from "../../protocol/own_pid.ts";
+import type { ByteSink, NodeLink } from "../../protocol/pending_response.ts";
 import type { Role } from "../../server/login_identity.ts";
 import { needsWarnings } from "../../server/warning_level.ts";
 import type {
@@ -14,8 +16,6 @@ import type {
   SessionPorts,
   StatementEvents,
 } from "../../session/handler/ports.ts";
-import type { OwnPid } from "../../session/protocol/own_pid.ts";
-import type { ByteSink, NodeLink } from "../../session/protocol/pending_response.ts";
 import type { Session } from "../../session/session.ts";
 import type { StatementPolicies } from "../../session/statements/statement_policies.ts";
 import type { StatementSharing } from "../../session/statements/statement_sharing.ts";

@@ -1,9 +1,9 @@
 /** Connects a session to its servers, and follows lost connections and changes of the cluster. */
 import { type BackendNode, isLive, type NodeId } from "../../../core/base/state.ts";
 import { isHotStandby } from "../../../core/failover/servers/standby_target.ts";
+import type { NodeLink } from "../../protocol/pending_response.ts";
 import { asPromoted, type Backend, changedParameters } from "../../server/backend.ts";
 import type { ServerEvents } from "../../session/handler/ports.ts";
-import type { NodeLink } from "../../session/protocol/pending_response.ts";
 import type { Meter } from "../../stats/meter.ts";
 import type { EngineServices } from "../engine_services.ts";
 import { standbyLost } from "../login/pool_target.ts";

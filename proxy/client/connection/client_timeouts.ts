@@ -7,9 +7,9 @@ import type { Log } from "../../../core/base/ports.ts";
 import { replicates } from "../../../core/base/state.ts";
 import { MessageTap } from "../../../core/wire/message_tap.ts";
 import type { ClientLeases } from "../../pool/shared/lease/client_leases.ts";
+import type { ByteSink } from "../../protocol/pending_response.ts";
 import type { Backend } from "../../server/backend.ts";
 import { cancelOn } from "../../server/cancel_keys.ts";
-import type { ByteSink } from "../../session/protocol/pending_response.ts";
 import type { Session } from "../../session/session.ts";
 import type { EngineServices } from "../engine_services.ts";
 import {

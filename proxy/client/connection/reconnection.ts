@@ -13,6 +13,7 @@ import { additionalLogin, openNode } from "../../pool/open_node.ts";
 import { findPrimary } from "../../pool/primary_search.ts";
 import { replaySettings } from "../../pool/replay_settings.ts";
 import type { ClientLeases } from "../../pool/shared/lease/client_leases.ts";
+import type { NodeLink } from "../../protocol/pending_response.ts";
 import { type Backend, changedParameters } from "../../server/backend.ts";
 import { openBackend } from "../../server/backend_login.ts";
 import { queryRows } from "../../server/backend_query.ts";
@@ -23,7 +24,6 @@ import {
   replacedObject,
 } from "../../server/login_identity.ts";
 import { acceptsWrites } from "../../server/server_probes.ts";
-import type { NodeLink } from "../../session/protocol/pending_response.ts";
 import type { Session } from "../../session/session.ts";
 import type { EngineServices } from "../engine_services.ts";
 

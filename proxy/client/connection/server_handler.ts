@@ -1,6 +1,7 @@
 /** Forwards server socket events to the session. */
+
+import type { NodeLink } from "../../protocol/pending_response.ts";
 import type { Backend } from "../../server/backend.ts";
-import type { NodeLink } from "../../session/protocol/pending_response.ts";
 import type { Session } from "../../session/session.ts";
 import type { Meter } from "../../stats/meter.ts";
 import type { ConnHandler } from "../../transport/conn.ts";

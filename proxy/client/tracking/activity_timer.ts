@@ -8,7 +8,7 @@ import type { Clock } from "../../../core/base/ports.ts";
 import type { PoolSettings } from "../../../core/config/pools/resolve.ts";
 import { BACKEND } from "../../../core/wire/codes.ts";
 import type { TapListener } from "../../../core/wire/message_tap.ts";
-import { latin1Text } from "../../session/protocol/messages.ts";
+import { latin1Text } from "../../protocol/messages.ts";
 
 /** 0 disables a timeout. */
 export type Timeouts = Pick<

@@ -8,13 +8,8 @@ import type { RouteReason } from "../../../core/reports/view/route_reasons.ts";
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import { BACKEND, FRONTEND, TARGET } from "../../../core/wire/codes.ts";
 import { TEXT_LENGTH_MAX } from "../../parser/parser.ts";
+import { cstringEnd, LARGE_MESSAGE_SIZE, PREFIX_SIZE, text } from "../../protocol/messages.ts";
 import type { RepeatedRequest } from "../../session/handler/ports.ts";
-import {
-  cstringEnd,
-  LARGE_MESSAGE_SIZE,
-  PREFIX_SIZE,
-  text,
-} from "../../session/protocol/messages.ts";
 import type { SessionRouter } from "../../session/router/router.ts";
 import type { CompletedCall } from "../../stats/statement_stats.ts";
 

@@ -14,6 +14,8 @@ import { forDisplay } from "../../../core/wire/encodings.ts";
 import { frameOf } from "../../../core/wire/frame.ts";
 import type { BackendSet } from "../../pool/backend_set.ts";
 import type { ClientLeases } from "../../pool/shared/lease/client_leases.ts";
+import type { NodeLink } from "../../protocol/pending_response.ts";
+import { fieldOf } from "../../protocol/server_frames.ts";
 import type {
   CallTracker,
   NodeStatementLabel,
@@ -21,8 +23,6 @@ import type {
   StatementCounter,
   StatementEvents,
 } from "../../session/handler/ports.ts";
-import type { NodeLink } from "../../session/protocol/pending_response.ts";
-import { fieldOf } from "../../session/protocol/server_frames.ts";
 import type { Session } from "../../session/session.ts";
 import { InternalQueryWaits } from "../../stats/internal_query_waits.ts";
 import type { Meter } from "../../stats/meter.ts";

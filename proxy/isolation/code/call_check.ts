@@ -8,18 +8,13 @@ import { HEADER_SIZE } from "../../../core/wire/frame.ts";
 import { encodeFrontend } from "../../../core/wire/frontend.ts";
 import { encodeText } from "../../../core/wire/text.ts";
 import { type FunctionChecksum, functionChecksumSql } from "../../catalog/function_checksums.ts";
-import {
-  closeOf,
-  parseOf,
-  runMessagesOf,
-  syncMessage,
-} from "../../session/protocol/internal_messages.ts";
-import { latin1Text, readyWith } from "../../session/protocol/messages.ts";
-import { concatenated, noBytes } from "../../session/protocol/partial_frame.ts";
-import { IDLE, IN_TRANSACTION } from "../../session/protocol/pending_response.ts";
-import { isSimpleRequest } from "../../session/protocol/request_boundaries.ts";
-import { type FilterAction, ResponseFilter } from "../../session/protocol/response_filter.ts";
-import { fieldOf, int32 } from "../../session/protocol/server_frames.ts";
+import { closeOf, parseOf, runMessagesOf, syncMessage } from "../../protocol/internal_messages.ts";
+import { latin1Text, readyWith } from "../../protocol/messages.ts";
+import { concatenated, noBytes } from "../../protocol/partial_frame.ts";
+import { IDLE, IN_TRANSACTION } from "../../protocol/pending_response.ts";
+import { isSimpleRequest } from "../../protocol/request_boundaries.ts";
+import { type FilterAction, ResponseFilter } from "../../protocol/response_filter.ts";
+import { fieldOf, int32 } from "../../protocol/server_frames.ts";
 
 /** Named, since the client may still use its unnamed statement. */
 const STATEMENT = "pgpool_call_check";

@@ -8,7 +8,7 @@ import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import type { TransactionControl } from "../../../core/sql/syntax/statement.ts";
 import type { FunctionChecksum } from "../../catalog/function_checksums.ts";
 import { mayWrite } from "../../catalog/statement_reach.ts";
-import type { StatementText } from "../../session/protocol/statement_text.ts";
+import type { StatementText } from "../../protocol/statement_text.ts";
 import { CallCheck } from "./call_check.ts";
 import type { ImplicitCode } from "./implicit_code.ts";
 

@@ -21,6 +21,7 @@ import { inHex } from "../../../core/sql/syntax/any_encoding.ts";
 import { discardsAll } from "../../../core/sql/syntax/statement.ts";
 import { isAscii } from "../../../core/wire/encodings.ts";
 import { EQUALS } from "../../catalog/lookups/catalog_sql.ts";
+import { isCallOrDo, isFetch, mayBeMultiStatement } from "../../protocol/effects.ts";
 import { fromHex, literal, SET_READ_COMMITTED } from "../../server/internal_sql.ts";
 import {
   AUTHORIZATION,
@@ -28,7 +29,6 @@ import {
   type SessionSettings,
   settingsOf,
 } from "../../server/session_settings.ts";
-import { isCallOrDo, isFetch, mayBeMultiStatement } from "../../session/protocol/effects.ts";
 import type { PinReason } from "../pin_reason.ts";
 import { pinReasonOf, type SessionObjects, sessionObjectFields } from "./session_objects.ts";
 

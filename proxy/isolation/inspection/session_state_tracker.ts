@@ -11,10 +11,10 @@ import type { IsolationCause } from "../../../core/reports/isolation/isolation.t
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import { passedSqlOf } from "../../../core/sql/analysis/passed_sql.ts";
 import { unscanned } from "../../catalog/code_effects.ts";
+import { maySet } from "../../protocol/effects.ts";
 import { isPermissionDenied } from "../../server/internal_query.ts";
 import { customNamesOf, type SessionSettings } from "../../server/session_settings.ts";
 import type { NodeStatementLabel, Restoration } from "../../session/handler/ports.ts";
-import { maySet } from "../../session/protocol/effects.ts";
 import type { Session } from "../../session/session.ts";
 import type { SuspectCalls } from "../code/code_use.ts";
 import type { ConnectionState } from "../connection_state.ts";

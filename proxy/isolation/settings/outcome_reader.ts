@@ -3,8 +3,8 @@
  * prefix of each message.
  */
 import { BACKEND } from "../../../core/wire/codes.ts";
-import { IDLE } from "../../session/protocol/pending_response.ts";
-import { int32 } from "../../session/protocol/server_frames.ts";
+import { IDLE } from "../../protocol/pending_response.ts";
+import { int32 } from "../../protocol/server_frames.ts";
 
 /** `unknown`: a statement has failed, or only some of them may have been rolled back. */
 export type Outcome = "committed" | "rolled_back" | "unknown";

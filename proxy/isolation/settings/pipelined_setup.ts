@@ -3,17 +3,12 @@
  * a transaction block of their own, so that the request cannot roll them back.
  */
 import { BACKEND } from "../../../core/wire/codes.ts";
-import {
-  closeOf,
-  parseOf,
-  runMessagesOf,
-  syncMessage,
-} from "../../session/protocol/internal_messages.ts";
-import { concatenated } from "../../session/protocol/partial_frame.ts";
-import { type ByteSink, IDLE } from "../../session/protocol/pending_response.ts";
-import { type Prefix, PrefixedRequest } from "../../session/protocol/prefixed_request.ts";
-import { endOfClientMessage, isSimpleRequest } from "../../session/protocol/request_boundaries.ts";
-import type { FilterAction } from "../../session/protocol/response_filter.ts";
+import { closeOf, parseOf, runMessagesOf, syncMessage } from "../../protocol/internal_messages.ts";
+import { concatenated } from "../../protocol/partial_frame.ts";
+import { type ByteSink, IDLE } from "../../protocol/pending_response.ts";
+import { type Prefix, PrefixedRequest } from "../../protocol/prefixed_request.ts";
+import { endOfClientMessage, isSimpleRequest } from "../../protocol/request_boundaries.ts";
+import type { FilterAction } from "../../protocol/response_filter.ts";
 import { GenerationalCache } from "../../util/generational_cache.ts";
 import type { DeferredReports } from "./deferred_reports.ts";
 

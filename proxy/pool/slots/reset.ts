@@ -1,10 +1,10 @@
 /** Resets server connections for reuse after a client disconnects. */
 import { BACKEND } from "../../../core/wire/codes.ts";
 import { backendBodySizeMax, type Frame, FrameDecoder } from "../../../core/wire/frame.ts";
+import { IDLE } from "../../protocol/pending_response.ts";
+import { isSuccessResponse } from "../../protocol/success_response.ts";
 import type { Backend } from "../../server/backend.ts";
 import type { ResetQueries } from "../../server/reset_queries.ts";
-import { IDLE } from "../../session/protocol/pending_response.ts";
-import { isSuccessResponse } from "../../session/protocol/success_response.ts";
 import type { ConnHandler } from "../../transport/conn.ts";
 
 /**

@@ -2,9 +2,9 @@
 import type { Log } from "../../../core/base/ports.ts";
 import type { NodeId } from "../../../core/base/state.ts";
 import type { Config } from "../../../core/config/schema.ts";
+import { IDLE, type NodeLink } from "../../protocol/pending_response.ts";
 import type { Backend } from "../../server/backend.ts";
 import { resetQueriesOf } from "../../server/reset_queries.ts";
-import { IDLE, type NodeLink } from "../../session/protocol/pending_response.ts";
 import type { Session } from "../../session/session.ts";
 import type { AccessValidator } from "../access_validator.ts";
 import type { BackendSet } from "../backend_set.ts";

@@ -5,6 +5,8 @@
 
 import type { StatementAnalysis } from "../../../core/sql/analysis/statement_analysis.ts";
 import { isOnlyControl } from "../../../core/sql/analysis/transaction_end.ts";
+import type { ByteSink, NodeLink } from "../../protocol/pending_response.ts";
+import { IDLE } from "../../protocol/pending_response.ts";
 import { runIsolated } from "../handler/guarded.ts";
 import type { Observer } from "../handler/ports.ts";
 import type {
@@ -13,8 +15,6 @@ import type {
   RequestHandler,
   SegmentState,
 } from "../handler/request_handler.ts";
-import type { ByteSink, NodeLink } from "../protocol/pending_response.ts";
-import { IDLE } from "../protocol/pending_response.ts";
 import type { SessionRouter } from "../router/router.ts";
 import { InternalStatement } from "../statements/confirmed_statements.ts";
 import { movedStatement } from "../statements/moved_statements.ts";

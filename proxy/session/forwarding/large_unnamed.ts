@@ -5,13 +5,13 @@
  */
 
 import { FRONTEND } from "../../../core/wire/codes.ts";
+import { cstringEnd, LARGE_MESSAGE_SIZE } from "../../protocol/messages.ts";
+import { endOfFrame } from "../../protocol/server_frames.ts";
 import { countDiscarded } from "../../transport/garbage.ts";
 import type { ClientStream } from "../handler/client_stream.ts";
 import { runIsolated } from "../handler/guarded.ts";
 import type { RequestHandler } from "../handler/request_handler.ts";
 import type { RetainedStatement, UnnamedBudget } from "../handler/unnamed_budget.ts";
-import { cstringEnd, LARGE_MESSAGE_SIZE } from "../protocol/messages.ts";
-import { endOfFrame } from "../protocol/server_frames.ts";
 import type { Segment } from "./queue/segment.ts";
 import type { SessionCore } from "./queue/session_core.ts";
 

@@ -4,10 +4,10 @@
  */
 import { withItem } from "../../../core/base/shared_empty.ts";
 import { FRONTEND } from "../../../core/wire/codes.ts";
+import { BUFFERED_SIZE_MAX, PREFIX_SIZE } from "../../protocol/messages.ts";
+import { PartialFrame } from "../../protocol/partial_frame.ts";
+import { clientLengthMax, endOfFrame, int32 } from "../../protocol/server_frames.ts";
 import { copyOfChunk } from "../../transport/garbage.ts";
-import { BUFFERED_SIZE_MAX, PREFIX_SIZE } from "../protocol/messages.ts";
-import { PartialFrame } from "../protocol/partial_frame.ts";
-import { clientLengthMax, endOfFrame, int32 } from "../protocol/server_frames.ts";
 import type { StatementAdmission } from "../statements/statement_admission.ts";
 import type { MessageBudget, Reservation } from "./message_budget.ts";
 import type { CallTracker, Observer } from "./ports.ts";

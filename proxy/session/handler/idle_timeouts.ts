@@ -5,8 +5,8 @@
  * starts them.
  */
 
-import { flushMessage } from "../protocol/internal_messages.ts";
-import { IDLE, type NodeLink } from "../protocol/pending_response.ts";
+import { flushMessage } from "../../protocol/internal_messages.ts";
+import { IDLE, type NodeLink } from "../../protocol/pending_response.ts";
 import type { SessionPorts } from "./ports.ts";
 
 /** What the timers need of a `RequestHandler`. */

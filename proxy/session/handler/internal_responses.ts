@@ -20,10 +20,10 @@ import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import { commandComplete } from "../../../core/wire/backend.ts";
 import { FRONTEND } from "../../../core/wire/codes.ts";
 import type { Frame } from "../../../core/wire/frame.ts";
+import { explainedBy } from "../../protocol/effects.ts";
+import { transactionFailed } from "../../protocol/messages.ts";
 import type { Protocol } from "../../routing/route.ts";
 import type { LookupRoute, NodesRoute } from "../../routing/routes.ts";
-import { explainedBy } from "../protocol/effects.ts";
-import { transactionFailed } from "../protocol/messages.ts";
 import type { SessionRouter } from "../router/router.ts";
 import type { ClientNames } from "../statements/client_names.ts";
 import {

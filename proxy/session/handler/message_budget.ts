@@ -3,7 +3,7 @@
  * connection. A message that does not fit is read only once its client has one. It thus waits in
  * the pool's queue, never for the budget, so slow clients and other pools cannot block it.
  */
-import { LARGE_MESSAGE_SIZE } from "../protocol/messages.ts";
+import { LARGE_MESSAGE_SIZE } from "../../protocol/messages.ts";
 
 /** Per process. */
 const BUDGET_BYTES = 8 * 2 ** 20;

@@ -6,7 +6,7 @@
 
 import type { NodeId } from "../../../core/base/state.ts";
 import type { SessionStateLevel, StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
-import type { ByteSink, NodeLink } from "../protocol/pending_response.ts";
+import type { ByteSink, NodeLink } from "../../protocol/pending_response.ts";
 import type { CacheDeps } from "../query_cache/session_cache.ts";
 import type { SessionRouter } from "../router/router.ts";
 import type { StatementAdmission } from "../statements/statement_admission.ts";

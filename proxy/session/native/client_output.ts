@@ -5,8 +5,8 @@
 
 import { BACKEND } from "../../../core/wire/codes.ts";
 import { areEqual } from "../../../core/wire/compare.ts";
+import { cstringEnd, readyWith, text } from "../../protocol/messages.ts";
 import type { Observer } from "../handler/ports.ts";
-import { cstringEnd, readyWith, text } from "../protocol/messages.ts";
 import type { Exchange } from "./exchange.ts";
 import type { Replica, ReplicaEvents } from "./replica.ts";
 import type { ReplicaGroup } from "./replica_group.ts";

@@ -1,7 +1,7 @@
 /** Ends a transaction on several nodes so that either all of them commit it or none does. */
 
+import { FAILED, IDLE, IN_TRANSACTION } from "../../protocol/pending_response.ts";
 import type { Protocol } from "../../routing/route.ts";
-import { FAILED, IDLE, IN_TRANSACTION } from "../protocol/pending_response.ts";
 import type { Agreement } from "./agreement.ts";
 import { checkDeferredKeys } from "./deferred_keys.ts";
 import { Exchange } from "./exchange.ts";

@@ -4,8 +4,8 @@
  */
 import { errorResponse } from "../../../core/wire/backend.ts";
 import { encodeFrontend } from "../../../core/wire/frontend.ts";
-import { syncMessage } from "../protocol/internal_messages.ts";
-import { fieldOf } from "../protocol/server_frames.ts";
+import { syncMessage } from "../../protocol/internal_messages.ts";
+import { fieldOf } from "../../protocol/server_frames.ts";
 import type { Exchange } from "./exchange.ts";
 import type { NodeExchange, NodeRequest, ReplicaGroupHost, Script } from "./scripts.ts";
 

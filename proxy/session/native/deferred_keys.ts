@@ -2,7 +2,7 @@
  * Checks deferred constraints on the main node before a commit, and looks up whether the database
  * has any.
  */
-import { closeAndRun } from "../protocol/internal_messages.ts";
+import { closeAndRun } from "../../protocol/internal_messages.ts";
 import { Exchange } from "./exchange.ts";
 import type { Replica } from "./replica.ts";
 import type { ReplicaGroup, Row } from "./replica_group.ts";

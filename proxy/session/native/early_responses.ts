@@ -5,9 +5,9 @@
  */
 
 import { encodeBackend } from "../../../core/wire/backend.ts";
-import { isSavepoint } from "../protocol/effects.ts";
-import { IN_TRANSACTION } from "../protocol/pending_response.ts";
-import type { StatementText } from "../protocol/statement_text.ts";
+import { isSavepoint } from "../../protocol/effects.ts";
+import { IN_TRANSACTION } from "../../protocol/pending_response.ts";
+import type { StatementText } from "../../protocol/statement_text.ts";
 import { kindOf, opensTransaction } from "./extended/batch_rules.ts";
 import type { SegmentsHost } from "./extended/segments_host.ts";
 

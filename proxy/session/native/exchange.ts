@@ -4,7 +4,7 @@
  */
 import { BACKEND, FRONTEND } from "../../../core/wire/codes.ts";
 import { HEADER_SIZE } from "../../../core/wire/frame.ts";
-import { fieldOf, int32 } from "../protocol/server_frames.ts";
+import { fieldOf, int32 } from "../../protocol/server_frames.ts";
 
 /**
  * What is forwarded to the client. `all`: everything (single node). `response`: all but

@@ -7,10 +7,10 @@
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import { convertNames } from "../../../core/sql/syntax/any_encoding.ts";
 import { catalogAccessSql } from "../../catalog/lookups/catalog_access.ts";
-import { beginsTransaction, isCallOrDo, needsBlock } from "../protocol/effects.ts";
-import { cancelled } from "../protocol/messages.ts";
-import { IDLE } from "../protocol/pending_response.ts";
-import { fieldOf } from "../protocol/server_frames.ts";
+import { beginsTransaction, isCallOrDo, needsBlock } from "../../protocol/effects.ts";
+import { cancelled } from "../../protocol/messages.ts";
+import { IDLE } from "../../protocol/pending_response.ts";
+import { fieldOf } from "../../protocol/server_frames.ts";
 import { isAtomicProcedure, procedureSourcesSql } from "./atomic_procedures.ts";
 import type { CommitCoordinator } from "./commit_coordinator.ts";
 import { commitsInternal } from "./node_requests.ts";

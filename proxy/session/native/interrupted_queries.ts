@@ -5,9 +5,9 @@
  */
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import { statementRanges } from "../../../core/sql/syntax/query_string.ts";
-import { isCallOrDo, isSavepoint, mayBeMultiStatement } from "../protocol/effects.ts";
-import { queryMessage } from "../protocol/messages.ts";
-import { IDLE } from "../protocol/pending_response.ts";
+import { isCallOrDo, isSavepoint, mayBeMultiStatement } from "../../protocol/effects.ts";
+import { queryMessage } from "../../protocol/messages.ts";
+import { IDLE } from "../../protocol/pending_response.ts";
 import { sqlOfQuery, type TextParameters } from "../router/sql_decoder.ts";
 import { isAborted, isInterrupted } from "./node_requests.ts";
 import type { Replica } from "./replica.ts";

@@ -5,8 +5,8 @@
  * first (`Batch.afterInFlight`).
  */
 
-import { readyWith, text } from "../protocol/messages.ts";
-import { IDLE } from "../protocol/pending_response.ts";
+import { readyWith, text } from "../../protocol/messages.ts";
+import { IDLE } from "../../protocol/pending_response.ts";
 import type { ReplicaGroup } from "./replica_group.ts";
 import type { NodeExchange, ReplicaGroupHost, Script } from "./scripts.ts";
 

@@ -6,9 +6,9 @@
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import { isChained, isRollbackTo } from "../../../core/sql/analysis/transaction_end.ts";
 import { statementRanges } from "../../../core/sql/syntax/query_string.ts";
-import { BUFFERED_SIZE_MAX } from "../protocol/messages.ts";
-import { FAILED, IDLE } from "../protocol/pending_response.ts";
-import { fieldOf } from "../protocol/server_frames.ts";
+import { BUFFERED_SIZE_MAX } from "../../protocol/messages.ts";
+import { FAILED, IDLE } from "../../protocol/pending_response.ts";
+import { fieldOf } from "../../protocol/server_frames.ts";
 import { sqlOfQuery, type TextParameters } from "../router/sql_decoder.ts";
 import type { ReplicaGroup } from "./replica_group.ts";
 import type { NodeExchange, NodeRequest, Script } from "./scripts.ts";

@@ -4,8 +4,8 @@
  */
 import type { NodeId } from "../../../core/base/state.ts";
 import { errorResponse, noticeResponse } from "../../../core/wire/backend.ts";
-import { isUndoneByRollback } from "../protocol/effects.ts";
-import { fieldOf } from "../protocol/server_frames.ts";
+import { isUndoneByRollback } from "../../protocol/effects.ts";
+import { fieldOf } from "../../protocol/server_frames.ts";
 import { type Agreement, compareResponses } from "./agreement.ts";
 import type { Exchange } from "./exchange.ts";
 import type { Replica } from "./replica.ts";

@@ -3,9 +3,9 @@
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import { precedesSnapshot } from "../../../core/sql/analysis/transaction_block.ts";
 import { discardsAll } from "../../../core/sql/syntax/statement.ts";
-import { takesSnapshot } from "../protocol/effects.ts";
-import { fieldOf } from "../protocol/server_frames.ts";
-import { commitOf, endsWithoutChain } from "../protocol/transaction_ends.ts";
+import { takesSnapshot } from "../../protocol/effects.ts";
+import { fieldOf } from "../../protocol/server_frames.ts";
+import { commitOf, endsWithoutChain } from "../../protocol/transaction_ends.ts";
 import { ABORT_SQLSTATES } from "./agreement.ts";
 import type { Exchange } from "./exchange.ts";
 import type { Replica } from "./replica.ts";

@@ -5,8 +5,8 @@
  * and SET can follow BEGIN in the same way, or take its role inside a block.
  */
 import { BACKEND } from "../../../core/wire/codes.ts";
-import { beginsTransaction } from "../protocol/effects.ts";
-import { IDLE } from "../protocol/pending_response.ts";
+import { beginsTransaction } from "../../protocol/effects.ts";
+import { IDLE } from "../../protocol/pending_response.ts";
 import { Exchange, type ForwardMode, isNotice } from "./exchange.ts";
 import { haveDivergentSavepoints } from "./interrupted_queries.ts";
 import { isAborted } from "./node_requests.ts";

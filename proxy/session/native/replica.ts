@@ -11,11 +11,11 @@ import {
   frameSize,
   HEADER_SIZE,
 } from "../../../core/wire/frame.ts";
-import { syncMessage } from "../protocol/internal_messages.ts";
-import { readyWith } from "../protocol/messages.ts";
-import { IDLE, IN_TRANSACTION, NodeLink } from "../protocol/pending_response.ts";
-import { Ring } from "../protocol/ring.ts";
-import { fieldOf, isCrashWarning, isFatal } from "../protocol/server_frames.ts";
+import { syncMessage } from "../../protocol/internal_messages.ts";
+import { readyWith } from "../../protocol/messages.ts";
+import { IDLE, IN_TRANSACTION, NodeLink } from "../../protocol/pending_response.ts";
+import { Ring } from "../../protocol/ring.ts";
+import { fieldOf, isCrashWarning, isFatal } from "../../protocol/server_frames.ts";
 import { Exchange, endOf } from "./exchange.ts";
 
 /** Callbacks invoked while parsing received data. They must not re-enter the replica. */

@@ -4,9 +4,7 @@ import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import type { TransactionStatus } from "../../../core/wire/backend.ts";
 import { errorResponse } from "../../../core/wire/backend.ts";
 import type { LookupQuery } from "../../catalog/lookups/lookup_queries.ts";
-import type { Protocol } from "../../routing/route.ts";
-import type { ClientTransaction } from "../../transaction/client_transaction.ts";
-import { maySetTransactionMode } from "../protocol/effects.ts";
+import { maySetTransactionMode } from "../../protocol/effects.ts";
 import {
   closeAndRun,
   closeOf,
@@ -15,9 +13,11 @@ import {
   parseOf,
   runInternalWithSync,
   syncMessage,
-} from "../protocol/internal_messages.ts";
-import { queryMessage } from "../protocol/messages.ts";
-import { FAILED, IDLE, IN_TRANSACTION } from "../protocol/pending_response.ts";
+} from "../../protocol/internal_messages.ts";
+import { queryMessage } from "../../protocol/messages.ts";
+import { FAILED, IDLE, IN_TRANSACTION } from "../../protocol/pending_response.ts";
+import type { Protocol } from "../../routing/route.ts";
+import type { ClientTransaction } from "../../transaction/client_transaction.ts";
 import { CancelRequests } from "./cancel_requests.ts";
 import { Exchange } from "./exchange.ts";
 import { MismatchHandler } from "./mismatch_handler.ts";

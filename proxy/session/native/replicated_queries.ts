@@ -20,8 +20,7 @@ import {
   type Rewriting,
   withLiterals,
 } from "../../../core/sql/rewrite/rewrite.ts";
-import type { Protocol } from "../../routing/route.ts";
-import { anyWriteSql, mayReadCopyData } from "../protocol/effects.ts";
+import { anyWriteSql, mayReadCopyData } from "../../protocol/effects.ts";
 import {
   BUFFERED_SIZE_MAX,
   cancelled,
@@ -30,8 +29,9 @@ import {
   positionAfter,
   queryMessage,
   withPosition,
-} from "../protocol/messages.ts";
-import type { StatementText } from "../protocol/statement_text.ts";
+} from "../../protocol/messages.ts";
+import type { StatementText } from "../../protocol/statement_text.ts";
+import type { Protocol } from "../../routing/route.ts";
 import type { Destination, LookupFailure } from "./destinations.ts";
 import { respondEarly } from "./early_responses.ts";
 import { isOrderIndependent, leadsInBlock, opensTransaction } from "./extended/batch_rules.ts";

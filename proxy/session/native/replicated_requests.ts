@@ -8,6 +8,10 @@ import { ProtocolViolation } from "../../../core/base/errors.ts";
 import type { NodeId } from "../../../core/base/state.ts";
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import { FRONTEND } from "../../../core/wire/codes.ts";
+import { mayPartlyPersist } from "../../protocol/effects.ts";
+import type { ByteSink } from "../../protocol/pending_response.ts";
+import { fieldOf } from "../../protocol/server_frames.ts";
+import type { StatementText } from "../../protocol/statement_text.ts";
 import { copyOfChunk } from "../../transport/garbage.ts";
 import type { Expected } from "../handler/client_stream.ts";
 import { runIsolated } from "../handler/guarded.ts";
@@ -22,10 +26,6 @@ import type {
   SegmentState,
   SessionOptions,
 } from "../handler/request_handler.ts";
-import { mayPartlyPersist } from "../protocol/effects.ts";
-import type { ByteSink } from "../protocol/pending_response.ts";
-import { fieldOf } from "../protocol/server_frames.ts";
-import type { StatementText } from "../protocol/statement_text.ts";
 import type { SessionRouter } from "../router/router.ts";
 import { ClientNames } from "../statements/client_names.ts";
 import type { StatementRegistry } from "../statements/statement_registry.ts";

@@ -4,11 +4,11 @@
  */
 
 import { isChained, transactionEndOf } from "../../../core/sql/analysis/transaction_end.ts";
+import { beginsTransaction } from "../../protocol/effects.ts";
+import { cancelled } from "../../protocol/messages.ts";
+import { IDLE, IN_TRANSACTION } from "../../protocol/pending_response.ts";
+import { endOfLocks, undoSql } from "../../protocol/transaction_ends.ts";
 import { connectionLost } from "../forwarding/responses/failover/lost_server.ts";
-import { beginsTransaction } from "../protocol/effects.ts";
-import { cancelled } from "../protocol/messages.ts";
-import { IDLE, IN_TRANSACTION } from "../protocol/pending_response.ts";
-import { endOfLocks, undoSql } from "../protocol/transaction_ends.ts";
 import { AbandonedWork } from "./abandoned_work.ts";
 import type { Agreement } from "./agreement.ts";
 import type { CommitCoordinator } from "./commit_coordinator.ts";

@@ -1,7 +1,7 @@
 /** Runs a session's scripts one at a time, and resumes them when their wait ends. */
 
 import { ProtocolViolation } from "../../../core/base/errors.ts";
-import type { StatementText } from "../protocol/statement_text.ts";
+import type { StatementText } from "../../protocol/statement_text.ts";
 import { peekStatement } from "../statements/peek_statement.ts";
 import type { Destinations } from "./destinations.ts";
 import { hasRequestAt } from "./extended/segment_messages.ts";

@@ -5,11 +5,11 @@
 
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import type { InsertLock } from "../../../core/sql/rewrite/insert_lock.ts";
+import { syncMessage } from "../../protocol/internal_messages.ts";
 import type { Protocol } from "../../routing/route.ts";
 import type { OtherSessions } from "../handler/other_sessions.ts";
 import type { ReplicationPorts, SessionPorts } from "../handler/ports.ts";
 import type { HandledSession } from "../handler/request_handler.ts";
-import { syncMessage } from "../protocol/internal_messages.ts";
 import type { SessionRouter } from "../router/router.ts";
 import { Exchange } from "./exchange.ts";
 import type { Replica } from "./replica.ts";

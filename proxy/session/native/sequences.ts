@@ -11,9 +11,9 @@ import {
   sequenceValuesSql,
 } from "../../../core/sql/rewrite/sequences.ts";
 import { quoteName } from "../../../core/sql/syntax/quoting.ts";
-import { mayBeMultiStatement } from "../protocol/effects.ts";
-import { FAILED, IDLE } from "../protocol/pending_response.ts";
-import { fieldOf } from "../protocol/server_frames.ts";
+import { mayBeMultiStatement } from "../../protocol/effects.ts";
+import { FAILED, IDLE } from "../../protocol/pending_response.ts";
+import { fieldOf } from "../../protocol/server_frames.ts";
 import type { AbandonedWork } from "./abandoned_work.ts";
 import type { Replica } from "./replica.ts";
 import type { ReplicaGroup } from "./replica_group.ts";

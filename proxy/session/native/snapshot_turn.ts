@@ -2,8 +2,9 @@
  * Snapshot isolation: serializes snapshots against commits, so that a transaction sees the same
  * commits on all nodes (proxy/session/handler/snapshots.ts).
  */
+
+import { valuesOf } from "../../protocol/messages.ts";
 import type { GateMode, GateTicket } from "../handler/snapshots.ts";
-import { valuesOf } from "../protocol/messages.ts";
 import type { TurnPhase } from "./node_wait.ts";
 import type { Replica } from "./replica.ts";
 import type { NodeExchange, ReplicaGroupHost, Script } from "./scripts.ts";

@@ -6,9 +6,9 @@ import { timestampText } from "../../../core/sql/syntax/time_expressions.ts";
 import { BACKEND } from "../../../core/wire/codes.ts";
 import { HEADER_SIZE } from "../../../core/wire/frame.ts";
 import { encodeFrontend } from "../../../core/wire/frontend.ts";
-import { concatenated } from "../protocol/partial_frame.ts";
-import { IN_TRANSACTION } from "../protocol/pending_response.ts";
-import { int32 } from "../protocol/server_frames.ts";
+import { concatenated } from "../../protocol/partial_frame.ts";
+import { IN_TRANSACTION } from "../../protocol/pending_response.ts";
+import { int32 } from "../../protocol/server_frames.ts";
 
 /** The OID of pg_catalog.now(), which is the same in all versions of PostgreSQL. */
 const NOW_OID = 1299;

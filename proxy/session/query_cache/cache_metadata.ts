@@ -5,6 +5,7 @@
  */
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import type { CacheHint } from "../../../core/sql/analysis/cache_analysis.ts";
+import type { NodeLink } from "../../protocol/pending_response.ts";
 import {
   cacheSql,
   exitedProcesses,
@@ -21,7 +22,6 @@ import type { ResultSpace } from "../../query_cache/result_store.ts";
 import type { ServerKey } from "../../query_cache/standby_progress.ts";
 import type { CacheLookup, CatalogLookup } from "../../routing/catalog_lookups.ts";
 import type { Protocol } from "../../routing/route.ts";
-import type { NodeLink } from "../protocol/pending_response.ts";
 import { RETRY_AFTER_MS } from "../router/catalog_queries.ts";
 import type { BackgroundQueries } from "./post_commit_queries.ts";
 import type { CachedSession } from "./session_changes.ts";

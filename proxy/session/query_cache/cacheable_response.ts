@@ -5,9 +5,9 @@
 
 import { BACKEND } from "../../../core/wire/codes.ts";
 import { hasAt } from "../../../core/wire/compare.ts";
-import { joined } from "../protocol/partial_frame.ts";
-import { IDLE } from "../protocol/pending_response.ts";
-import { endOfFrame } from "../protocol/server_frames.ts";
+import { joined } from "../../protocol/partial_frame.ts";
+import { IDLE } from "../../protocol/pending_response.ts";
+import { endOfFrame } from "../../protocol/server_frames.ts";
 
 const READY_SIZE = 6;
 const SELECT_TAG = Buffer.from("SELECT ");

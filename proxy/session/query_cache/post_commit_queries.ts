@@ -4,10 +4,10 @@
  */
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import { isChained, transactionEndOf } from "../../../core/sql/analysis/transaction_end.ts";
+import { beginsTransaction, mayBeMultiStatement } from "../../protocol/effects.ts";
+import type { NodeLink } from "../../protocol/pending_response.ts";
 import { cacheSql, exitedProcesses } from "../../query_cache/cache_lookups.ts";
 import type { QueryCache } from "../../query_cache/query_cache.ts";
-import { beginsTransaction, mayBeMultiStatement } from "../protocol/effects.ts";
-import type { NodeLink } from "../protocol/pending_response.ts";
 import type { CachedSession } from "./session_changes.ts";
 
 /** Sends an internal query that neither the client nor the session waits for. */

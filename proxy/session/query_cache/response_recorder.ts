@@ -1,9 +1,9 @@
 /** Records the response to a read as it is forwarded, and stores it in the query cache. */
 
+import type { NodeLink, PendingResponse } from "../../protocol/pending_response.ts";
 import type { QueryCache } from "../../query_cache/query_cache.ts";
 import type { ResultSpace } from "../../query_cache/result_store.ts";
 import type { ReadMark } from "../../query_cache/table_versions.ts";
-import type { NodeLink, PendingResponse } from "../protocol/pending_response.ts";
 import { cacheableResponse } from "./cacheable_response.ts";
 
 /** A read whose result may be stored. */

@@ -20,6 +20,8 @@ import {
   mayHaveStrings,
 } from "../../../core/sql/syntax/parse_time.ts";
 import { isComparableName } from "../../../core/sql/syntax/parse_tree.ts";
+import type { NodeLink, PendingResponse } from "../../protocol/pending_response.ts";
+import { commitOf } from "../../protocol/transaction_ends.ts";
 import type { CachedDatabase, ReadSet } from "../../query_cache/cached_database.ts";
 import type { QueryCache } from "../../query_cache/query_cache.ts";
 import type { CachedResult, ResultSpace } from "../../query_cache/result_store.ts";
@@ -27,8 +29,6 @@ import type { Fetched, SharedResults } from "../../query_cache/shared_results.ts
 import type { ServerKey } from "../../query_cache/standby_progress.ts";
 import type { ReadMark } from "../../query_cache/table_versions.ts";
 import type { Protocol } from "../../routing/route.ts";
-import type { NodeLink, PendingResponse } from "../protocol/pending_response.ts";
-import { commitOf } from "../protocol/transaction_ends.ts";
 import type { Prepared } from "../statements/statements.ts";
 import { CacheMetadata, type LookupRunner } from "./cache_metadata.ts";
 import { PostCommitQueries } from "./post_commit_queries.ts";

@@ -15,14 +15,14 @@ import {
 import { isReadOnlyBuiltin } from "../../../core/sql/analysis/session_objects.ts";
 import { unqualified } from "../../../core/sql/syntax/parse_tree.ts";
 import { routingFactsOf } from "../../catalog/routing_facts.ts";
+import type { NodeLink } from "../../protocol/pending_response.ts";
+import { commitOf } from "../../protocol/transaction_ends.ts";
 import type { CachedDatabase, VersionedDependency } from "../../query_cache/cached_database.ts";
 import type { QueryCache } from "../../query_cache/query_cache.ts";
 import type { SharedResults } from "../../query_cache/shared_results.ts";
 import type { PendingCommit } from "../../query_cache/table_versions.ts";
 import type { InternalQueryWaits } from "../../stats/internal_query_waits.ts";
 import type { ClientTransaction } from "../../transaction/client_transaction.ts";
-import type { NodeLink } from "../protocol/pending_response.ts";
-import { commitOf } from "../protocol/transaction_ends.ts";
 import type { SessionRouter } from "../router/router.ts";
 
 /** The session as the query cache sees it. */

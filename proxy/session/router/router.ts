@@ -15,6 +15,8 @@ import { InferredState } from "../../catalog/lookups/inferred_state.ts";
 import type { RelationCache } from "../../catalog/lookups/relcache.ts";
 import type { SessionCatalog } from "../../catalog/lookups/session_catalog.ts";
 import type { StatementParser } from "../../parser/parser.ts";
+import { endsWithTransaction, looksStateless, mayCreateTemporary } from "../../protocol/effects.ts";
+import { isAllowedWhenAborted } from "../../protocol/transaction_ends.ts";
 import { chooseAdaptively, type PoolLoads } from "../../routing/adaptive_balance.ts";
 import {
   balancesAdaptively,
@@ -46,8 +48,6 @@ import { expectedNode, mayBeginOnStandby } from "../../routing/transaction_block
 import type { RoutingView } from "../../routing/view.ts";
 import { recordWrittenTables, takeChanged, takeCommitted } from "../../routing/written_tables.ts";
 import type { BeginModes, ClientTransaction } from "../../transaction/client_transaction.ts";
-import { endsWithTransaction, looksStateless, mayCreateTemporary } from "../protocol/effects.ts";
-import { isAllowedWhenAborted } from "../protocol/transaction_ends.ts";
 import { StatementRegistry } from "../statements/statement_registry.ts";
 import { CatalogQueries } from "./catalog_queries.ts";
 import type { SharedRouteCaches } from "./route_cache.ts";

@@ -1,7 +1,7 @@
 /** Decodes a session's SQL using the parameters last reported by its primary. */
 import { escapeFor, UTF8 } from "../../../core/wire/encodings.ts";
-import { latin1Text, prefixOf, text, valuesOf } from "../protocol/messages.ts";
-import { int32 } from "../protocol/server_frames.ts";
+import { latin1Text, prefixOf, text, valuesOf } from "../../protocol/messages.ts";
+import { int32 } from "../../protocol/server_frames.ts";
 
 export type TextParameters = Readonly<Pick<SqlDecoder, "standardStrings" | "encoding">>;
 

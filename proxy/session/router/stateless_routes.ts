@@ -6,6 +6,7 @@ import { isDiverted } from "../../../core/reports/view/route_reasons.ts";
 import type { FunctionName, StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import { showsPrepared } from "../../../core/sql/analysis/session_objects.ts";
 import type { SessionCatalog } from "../../catalog/lookups/session_catalog.ts";
+import { takesDefaultIsolation } from "../../protocol/effects.ts";
 import { primaryOf } from "../../routing/balance.ts";
 import { type BlockKey, isolationIn } from "../../routing/block_key.ts";
 import type { FunctionInfo } from "../../routing/catalog_lookups.ts";
@@ -14,7 +15,6 @@ import type { Protocol } from "../../routing/route.ts";
 import type { NodesRoute, Route } from "../../routing/routes.ts";
 import type { RoutingRules } from "../../routing/rules.ts";
 import type { RoutingSession } from "../../routing/session_routing.ts";
-import { takesDefaultIsolation } from "../protocol/effects.ts";
 import type { CatalogQueries } from "./catalog_queries.ts";
 import { PerReadNode } from "./per_read_node.ts";
 import {

@@ -5,9 +5,9 @@
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import { mayChangeSession } from "../../../core/sql/analysis/passed_sql.ts";
 import { settingName } from "../../../core/sql/analysis/tree_scan.ts";
-import { latin1Text } from "../protocol/messages.ts";
-import { int32 } from "../protocol/server_frames.ts";
-import type { StatementRequest } from "../protocol/statement_request.ts";
+import { latin1Text } from "../../protocol/messages.ts";
+import { int32 } from "../../protocol/server_frames.ts";
+import type { StatementRequest } from "../../protocol/statement_request.ts";
 import { int16 } from "./parameters.ts";
 
 /** A parameter of type `name` is truncated to this length. */

@@ -3,9 +3,9 @@ import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import { decodeBackend, encodeBackend, type RowField } from "../../../core/wire/backend.ts";
 import { BACKEND } from "../../../core/wire/codes.ts";
 import { frameOf } from "../../../core/wire/frame.ts";
+import { latin1Text } from "../../protocol/messages.ts";
+import { endOfFrame } from "../../protocol/server_frames.ts";
 import { GenerationalCache } from "../../util/generational_cache.ts";
-import { latin1Text } from "../protocol/messages.ts";
-import { endOfFrame } from "../protocol/server_frames.ts";
 
 /** Matches PostgreSQL's message and routine name, which some drivers check. */
 export const columnsChanged = encodeBackend({

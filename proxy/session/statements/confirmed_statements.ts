@@ -10,9 +10,9 @@ import type {
   StatementAnalysis,
 } from "../../../core/sql/analysis/analyze.ts";
 import type { TableColumns } from "../../../core/sql/rewrite/table_columns.ts";
+import { emptyDescription } from "../../protocol/messages.ts";
+import type { NodeLink } from "../../protocol/pending_response.ts";
 import type { PreparedInfo } from "../../routing/prepared_statements.ts";
-import { emptyDescription } from "../protocol/messages.ts";
-import type { NodeLink } from "../protocol/pending_response.ts";
 import { type Columns, hasColumns, parametersIn } from "./columns.ts";
 
 /** The form in which nodes get a PREPARE. Native replication may rewrite it. */

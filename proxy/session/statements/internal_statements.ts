@@ -18,9 +18,9 @@ import { commandComplete, errorResponse, writeBackend } from "../../../core/wire
 import { ByteWriter } from "../../../core/wire/bytes.ts";
 import type { Frame } from "../../../core/wire/frame.ts";
 import { decodeFrontend, type FrontendMessage } from "../../../core/wire/frontend.ts";
+import { explainedBy } from "../../protocol/effects.ts";
+import { bindComplete, closeComplete } from "../../protocol/messages.ts";
 import type { LookupRoute } from "../../routing/routes.ts";
-import { explainedBy } from "../protocol/effects.ts";
-import { bindComplete, closeComplete } from "../protocol/messages.ts";
 import { type InternalAction, InternalStatement } from "./confirmed_statements.ts";
 import { type SignalPortal, signalDescription } from "./signal_messages.ts";
 import type { StatementRegistry } from "./statement_registry.ts";

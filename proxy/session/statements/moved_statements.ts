@@ -3,7 +3,7 @@
  * may have other OIDs. Each is prepared there on first use.
  */
 
-import { nullLink } from "../protocol/pending_response.ts";
+import { nullLink } from "../../protocol/pending_response.ts";
 import { hasUserTypes } from "./columns.ts";
 import { SqlStatement } from "./confirmed_statements.ts";
 import { typedParse } from "./parameters.ts";

@@ -6,8 +6,8 @@
 
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import { namesIn } from "../../../core/sql/analysis/prepare_analysis.ts";
-import { mayBeMultiStatement, mayUseNames } from "../protocol/effects.ts";
-import type { StatementText } from "../protocol/statement_text.ts";
+import { mayBeMultiStatement, mayUseNames } from "../../protocol/effects.ts";
+import type { StatementText } from "../../protocol/statement_text.ts";
 
 const none: readonly never[] = [];
 

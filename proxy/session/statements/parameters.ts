@@ -3,7 +3,7 @@ import { TokenizedSql } from "../../../core/sql/syntax/tokens.ts";
 import { encodeBackend, errorResponse } from "../../../core/wire/backend.ts";
 import { FRONTEND } from "../../../core/wire/codes.ts";
 import { encodeFrontend } from "../../../core/wire/frontend.ts";
-import { endOfFrame, int32 } from "../protocol/server_frames.ts";
+import { endOfFrame, int32 } from "../../protocol/server_frames.ts";
 import { FIRST_NORMAL_OID, parametersIn } from "./columns.ts";
 import type { SqlStatement } from "./confirmed_statements.ts";
 import type { StatementRegistry } from "./statement_registry.ts";

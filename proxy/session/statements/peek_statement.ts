@@ -4,9 +4,9 @@ import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import { FRONTEND } from "../../../core/wire/codes.ts";
 import { HEADER_SIZE } from "../../../core/wire/frame.ts";
 import { TEXT_LENGTH_MAX } from "../../parser/parser.ts";
-import { BUFFERED_SIZE_MAX, cstringEnd, text } from "../protocol/messages.ts";
-import { int32 } from "../protocol/server_frames.ts";
-import type { StatementText } from "../protocol/statement_text.ts";
+import { BUFFERED_SIZE_MAX, cstringEnd, text } from "../../protocol/messages.ts";
+import { int32 } from "../../protocol/server_frames.ts";
+import type { StatementText } from "../../protocol/statement_text.ts";
 
 /** The parts of `SessionRouter` that are used here. */
 interface Analyzer {

@@ -6,7 +6,7 @@
 import { FRONTEND } from "../../../core/wire/codes.ts";
 import { HEADER_SIZE } from "../../../core/wire/frame.ts";
 import { encodeText } from "../../../core/wire/text.ts";
-import { closeOf, describeOf } from "../protocol/internal_messages.ts";
+import { closeOf, describeOf } from "../../protocol/internal_messages.ts";
 
 const USE_HALF_LIFE_MS = 60_000;
 

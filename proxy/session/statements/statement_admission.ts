@@ -6,8 +6,8 @@
 
 import { FRONTEND } from "../../../core/wire/codes.ts";
 import { HEADER_SIZE } from "../../../core/wire/frame.ts";
-import { executionAt } from "../protocol/statement_request.ts";
-import type { StatementText } from "../protocol/statement_text.ts";
+import { executionAt } from "../../protocol/statement_request.ts";
+import type { StatementText } from "../../protocol/statement_text.ts";
 import { endOfMessage, type PrefixAnalyzer, peekAnyStatement } from "./peek_statement.ts";
 import type { ClientIdentity, StatementPolicies } from "./statement_policies.ts";
 

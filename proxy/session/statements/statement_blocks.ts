@@ -7,8 +7,8 @@ import {
 } from "../../../core/reports/console/statement_blocks.ts";
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import { toErrorResponse } from "../../../core/wire/backend.ts";
+import type { StatementText } from "../../protocol/statement_text.ts";
 import { statementFingerprint } from "../../stats/statement_stats.ts";
-import type { StatementText } from "../protocol/statement_text.ts";
 import type { StatementPolicy } from "./statement_policies.ts";
 
 export class StatementBlocks implements StatementPolicy {

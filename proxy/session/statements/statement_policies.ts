@@ -1,6 +1,6 @@
 /** The policies that admit or reject the statements of a process's clients. */
 
-import type { StatementText } from "../protocol/statement_text.ts";
+import type { StatementText } from "../../protocol/statement_text.ts";
 
 export type ClientIdentity = { readonly user: string; readonly database: string };
 

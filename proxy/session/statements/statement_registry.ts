@@ -11,10 +11,10 @@ import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import { changesIncludingCalls } from "../../../core/sql/analysis/cache_analysis.ts";
 import { stillPrepared } from "../../../core/sql/analysis/prepare_analysis.ts";
 import { discardsAll } from "../../../core/sql/syntax/statement.ts";
+import { mayUseNames } from "../../protocol/effects.ts";
+import { type NodeLink, nullLink } from "../../protocol/pending_response.ts";
 import type { CatalogLookups } from "../../routing/catalog_lookups.ts";
 import type { PreparedInfo, PreparedStatements } from "../../routing/prepared_statements.ts";
-import { mayUseNames } from "../protocol/effects.ts";
-import { type NodeLink, nullLink } from "../protocol/pending_response.ts";
 import { InternalStatement, type RewrittenPrepare, SqlStatement } from "./confirmed_statements.ts";
 import { type NamedStatement, OptimisticNames, Prepared } from "./statements.ts";
 

@@ -1,6 +1,6 @@
 /** The shared statements of a pool as one session uses them. */
 
-import type { NodeLink } from "../protocol/pending_response.ts";
+import type { NodeLink } from "../../protocol/pending_response.ts";
 import type { Columns } from "./columns.ts";
 import type { SharedStatement, StatementUsage } from "./shared_statements.ts";
 import type { StatementCopy } from "./statement_cache.ts";

@@ -4,9 +4,9 @@
  */
 import type { RouteReason } from "../../../core/reports/view/route_reasons.ts";
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
-import { mayReturnRows } from "../protocol/effects.ts";
-import { latin1Text } from "../protocol/messages.ts";
-import { type NodeLink, nullLink } from "../protocol/pending_response.ts";
+import { mayReturnRows } from "../../protocol/effects.ts";
+import { latin1Text } from "../../protocol/messages.ts";
+import { type NodeLink, nullLink } from "../../protocol/pending_response.ts";
 import type { Columns, Description } from "./columns.ts";
 import type { InternalStatement, SqlStatement } from "./confirmed_statements.ts";
 import { renamed, type SharedStatement, type StatementUsage } from "./shared_statements.ts";

@@ -5,8 +5,8 @@ import { analyzeCode } from "../../../core/sql/analysis/code_analysis.ts";
 import { analyzeStatementCode } from "../../../core/sql/analysis/statement_code.ts";
 import { outlineOf, SqlOutline } from "../../../core/sql/syntax/outline.ts";
 import { StatementParser } from "../../../proxy/parser/parser.ts";
+import { queryMessage } from "../../../proxy/protocol/messages.ts";
 import { StreamedSql } from "../../../proxy/session/forwarding/send/streamed_sql.ts";
-import { queryMessage } from "../../../proxy/session/protocol/messages.ts";
 
 const parser = await StatementParser.load();
 const many = (count: number, part: (i: number) => string, separator = ",") =>

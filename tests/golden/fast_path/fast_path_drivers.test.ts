@@ -5,8 +5,8 @@
 import { describe, expect, test } from "bun:test";
 import * as fc from "fast-check";
 import { commandComplete } from "../../../core/wire/backend.ts";
-import { readyWith } from "../../../proxy/session/protocol/messages.ts";
-import { IN_TRANSACTION } from "../../../proxy/session/protocol/pending_response.ts";
+import { readyWith } from "../../../proxy/protocol/messages.ts";
+import { IN_TRANSACTION } from "../../../proxy/protocol/pending_response.ts";
 import { concat, Fixture } from "../fixture.ts";
 import { runParameters, timeoutMs } from "../model/model_runner.ts";
 import { bind, describeOf, execute, parse, query, sync } from "../model/model_scripts.ts";

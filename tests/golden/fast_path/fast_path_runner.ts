@@ -3,7 +3,7 @@ import * as fc from "fast-check";
 import { encodeBackend, errorResponse, noticeResponse } from "../../../core/wire/backend.ts";
 import { FrameDecoder } from "../../../core/wire/frame.ts";
 import { decodeFrontend, type FrontendMessage } from "../../../core/wire/frontend.ts";
-import { executionAt } from "../../../proxy/session/protocol/statement_request.ts";
+import { executionAt } from "../../../proxy/protocol/statement_request.ts";
 import { StatementCache } from "../../../proxy/session/statements/statement_cache.ts";
 import type { StatementSharing } from "../../../proxy/session/statements/statement_sharing.ts";
 import { rulesOf } from "../../proxy/routing/rules.ts";

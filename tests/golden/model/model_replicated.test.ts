@@ -8,7 +8,7 @@ import { nodeId } from "../../../core/base/state.ts";
 import { encodeBackend, errorResponse } from "../../../core/wire/backend.ts";
 import { FRONTEND } from "../../../core/wire/codes.ts";
 import { FrameDecoder } from "../../../core/wire/frame.ts";
-import type { NodeLink } from "../../../proxy/session/protocol/pending_response.ts";
+import type { NodeLink } from "../../../proxy/protocol/pending_response.ts";
 import { concat, Fixture, type FixtureNode } from "../fixture.ts";
 import { check, randomFraction, runParameters, timeoutMs } from "./model_runner.ts";
 import {

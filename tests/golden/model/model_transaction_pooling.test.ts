@@ -9,7 +9,7 @@ import { FrameDecoder, frameOf } from "../../../core/wire/frame.ts";
 import { CheckQueue } from "../../../proxy/auto_prepare/check_queue.ts";
 import { parseFingerprint } from "../../../proxy/auto_prepare/fingerprint.ts";
 import type { Engine } from "../../../proxy/engine/engine.ts";
-import { parseOf } from "../../../proxy/session/protocol/internal_messages.ts";
+import { parseOf } from "../../../proxy/protocol/internal_messages.ts";
 import { PlanApproval } from "../../../proxy/session/statements/plan_approval.ts";
 import { SharedStatement } from "../../../proxy/session/statements/shared_statements.ts";
 import { traceBackend, traceFrontend } from "../../core/wire/trace.ts";

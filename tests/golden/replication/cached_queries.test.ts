@@ -4,8 +4,8 @@
  */
 import { expect, test } from "bun:test";
 import { commandComplete, encodeBackend, readyForQuery } from "../../../core/wire/backend.ts";
+import { queryMessage } from "../../../proxy/protocol/messages.ts";
 import { timestampRequest } from "../../../proxy/session/native/timestamp_request.ts";
-import { queryMessage } from "../../../proxy/session/protocol/messages.ts";
 import { concat, Fixture, type FixtureNode } from "../fixture.ts";
 
 const received = encodeBackend({ kind: "FunctionCallResponse", value: new Uint8Array(8) });

@@ -1,8 +1,8 @@
 /** In replication modes, one node stops in a query string that commits by itself. */
 import { describe, expect, test } from "bun:test";
 import { errorResponse } from "../../../core/wire/backend.ts";
+import { BUFFERED_SIZE_MAX } from "../../../proxy/protocol/messages.ts";
 import { endOfStatements } from "../../../proxy/session/native/interrupted_queries.ts";
-import { BUFFERED_SIZE_MAX } from "../../../proxy/session/protocol/messages.ts";
 import { Cluster, insert, run } from "../replicating_pair.ts";
 
 const write = insert(1);

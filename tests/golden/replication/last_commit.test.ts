@@ -4,7 +4,7 @@
  */
 import { describe, expect, test } from "bun:test";
 import { encodeFrontend } from "../../../core/wire/frontend.ts";
-import { parseOf } from "../../../proxy/session/protocol/internal_messages.ts";
+import { parseOf } from "../../../proxy/protocol/internal_messages.ts";
 import type { Settings } from "../../proxy/routing/rules.ts";
 import { messageOf } from "../conversation.ts";
 import { concat } from "../fixture.ts";

@@ -1,13 +1,7 @@
 import { expect, test } from "bun:test";
 import { GuardedRequest } from "../../../proxy/auto_prepare/guarded_request.ts";
 import type { RequestStart } from "../../../proxy/session/statements/statement_sharing.ts";
-import {
-  backend,
-  chunkSizes,
-  frontend,
-  respond,
-  Writes,
-} from "../session/protocol/message_letters.ts";
+import { backend, chunkSizes, frontend, respond, Writes } from "../protocol/message_letters.ts";
 
 /** The checks are a Bind and a Describe. A failure of the Bind cannot be undone. */
 function fixture(request: string, start: RequestStart) {

@@ -1,5 +1,5 @@
 import { expect, test } from "bun:test";
-import type { NodeLink } from "../../../proxy/session/protocol/pending_response.ts";
+import type { NodeLink } from "../../../proxy/protocol/pending_response.ts";
 import { Meter } from "../../../proxy/stats/meter.ts";
 import { Meters, UNUSED_MAX } from "../../../proxy/stats/meters.ts";
 import { execute, flush, parse, sync } from "../../cluster/harness/messages.ts";

@@ -2,8 +2,8 @@
 
 import type { NodeId } from "../../../../core/base/state.ts";
 import type { ClientHost, ClientState } from "../../../isolation/client_state.ts";
+import type { NodeLink } from "../../../protocol/pending_response.ts";
 import { reasonOf } from "../../../server/connection.ts";
-import type { NodeLink } from "../../../session/protocol/pending_response.ts";
 import type { Session } from "../../../session/session.ts";
 import type { ServerConnection } from "../connections/server_connection.ts";
 import type { Listener } from "../listen/listener.ts";

@@ -1,7 +1,7 @@
 /** Carries out `decideRelease` for an idle connection. `LeaseCleanup` runs any queries. */
 
 import type { StateChange } from "../../../isolation/client_state.ts";
-import type { NodeLink } from "../../../session/protocol/pending_response.ts";
+import type { NodeLink } from "../../../protocol/pending_response.ts";
 import type { Session } from "../../../session/session.ts";
 import type { Lease } from "./lease.ts";
 import { LeaseCleanup, type ReleasingClient, reportKeptSettings } from "./lease_cleanup.ts";

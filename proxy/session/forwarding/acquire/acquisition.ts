@@ -5,13 +5,13 @@
 
 import type { StatementAnalysis } from "../../../../core/sql/analysis/statement_analysis.ts";
 import { toErrorResponse } from "../../../../core/wire/backend.ts";
+import { maySetTransactionMode } from "../../../protocol/effects.ts";
+import type { NodeLink } from "../../../protocol/pending_response.ts";
+import type { StatementText } from "../../../protocol/statement_text.ts";
 import type { Protocol } from "../../../routing/route.ts";
 import type { BlockLog } from "../../../transaction/block_log.ts";
 import type { BlockUse, Target } from "../../../transaction/block_use.ts";
 import type { TransactionBlock } from "../../../transaction/transaction_block.ts";
-import { maySetTransactionMode } from "../../protocol/effects.ts";
-import type { NodeLink } from "../../protocol/pending_response.ts";
-import type { StatementText } from "../../protocol/statement_text.ts";
 import type { InternalQueries } from "../connections/internal_queries.ts";
 import type { SessionNodes } from "../connections/nodes.ts";
 import type { InternalWait } from "../queue/internal_wait.ts";

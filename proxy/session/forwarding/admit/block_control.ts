@@ -8,11 +8,7 @@ import { isPlainEnd } from "../../../../core/sql/analysis/transaction_end.ts";
 import { FRONTEND } from "../../../../core/wire/codes.ts";
 import { isAscii } from "../../../../core/wire/encodings.ts";
 import { HEADER_SIZE } from "../../../../core/wire/frame.ts";
-import { onlySetsLocally } from "../../../routing/local_settings.ts";
-import type { TransactionBlock } from "../../../transaction/transaction_block.ts";
-import { isDeclarable } from "../../../transaction/transaction_block.ts";
-import type { BlockDefaults } from "../../handler/ports.ts";
-import { beginComplete } from "../../protocol/effects.ts";
+import { beginComplete } from "../../../protocol/effects.ts";
 import {
   bindComplete,
   committed,
@@ -23,12 +19,16 @@ import {
   rolledBack,
   text,
   transactionFailed,
-} from "../../protocol/messages.ts";
-import { concatenated } from "../../protocol/partial_frame.ts";
-import { nullLink } from "../../protocol/pending_response.ts";
-import { executionAt } from "../../protocol/statement_request.ts";
-import type { StatementText } from "../../protocol/statement_text.ts";
-import { isAllowedWhenAborted, standaloneEnd } from "../../protocol/transaction_ends.ts";
+} from "../../../protocol/messages.ts";
+import { concatenated } from "../../../protocol/partial_frame.ts";
+import { nullLink } from "../../../protocol/pending_response.ts";
+import { executionAt } from "../../../protocol/statement_request.ts";
+import type { StatementText } from "../../../protocol/statement_text.ts";
+import { isAllowedWhenAborted, standaloneEnd } from "../../../protocol/transaction_ends.ts";
+import { onlySetsLocally } from "../../../routing/local_settings.ts";
+import type { TransactionBlock } from "../../../transaction/transaction_block.ts";
+import { isDeclarable } from "../../../transaction/transaction_block.ts";
+import type { BlockDefaults } from "../../handler/ports.ts";
 import type { SessionRouter } from "../../router/router.ts";
 import { int16 } from "../../statements/parameters.ts";
 import { notBegin, peekStatement } from "../../statements/peek_statement.ts";

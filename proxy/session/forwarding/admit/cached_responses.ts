@@ -5,13 +5,13 @@
 
 import type { StatementAnalysis } from "../../../../core/sql/analysis/analyze.ts";
 import { readyForQuery } from "../../../../core/wire/backend.ts";
+import { takesSnapshot } from "../../../protocol/effects.ts";
+import { cstringEnd, latin1Text, text } from "../../../protocol/messages.ts";
+import type { NodeLink } from "../../../protocol/pending_response.ts";
+import { type StatementRequest, statementRequestAt } from "../../../protocol/statement_request.ts";
+import type { StatementText } from "../../../protocol/statement_text.ts";
 import type { LookupRoute } from "../../../routing/routes.ts";
 import type { TransactionBlock } from "../../../transaction/transaction_block.ts";
-import { takesSnapshot } from "../../protocol/effects.ts";
-import { cstringEnd, latin1Text, text } from "../../protocol/messages.ts";
-import type { NodeLink } from "../../protocol/pending_response.ts";
-import { type StatementRequest, statementRequestAt } from "../../protocol/statement_request.ts";
-import type { StatementText } from "../../protocol/statement_text.ts";
 import { Prepared } from "../../statements/statements.ts";
 import type { SessionNodes } from "../connections/nodes.ts";
 import type { StatementLocations } from "../prepared/statement_locations.ts";

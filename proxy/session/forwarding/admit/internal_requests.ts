@@ -5,8 +5,8 @@
 
 import type { StatementAnalysis } from "../../../../core/sql/analysis/analyze.ts";
 import { frameOf } from "../../../../core/wire/frame.ts";
+import { parseComplete } from "../../../protocol/messages.ts";
 import type { InternalResponses } from "../../handler/internal_responses.ts";
-import { parseComplete } from "../../protocol/messages.ts";
 import type { SessionCore } from "../queue/session_core.ts";
 import type { LookupsContext } from "../route/lookups.ts";
 import { resolveRoute } from "../route/lookups.ts";

@@ -6,8 +6,8 @@
 import type { StatementAnalysis } from "../../../../core/sql/analysis/analyze.ts";
 import { discardsAll } from "../../../../core/sql/syntax/statement.ts";
 import { BACKEND } from "../../../../core/wire/codes.ts";
-import { endOfFrame } from "../../protocol/server_frames.ts";
-import { isSuccessResponse, READY_SIZE } from "../../protocol/success_response.ts";
+import { endOfFrame } from "../../../protocol/server_frames.ts";
+import { isSuccessResponse, READY_SIZE } from "../../../protocol/success_response.ts";
 import type { SessionCore } from "../queue/session_core.ts";
 
 export type ResetCacheContext = Pick<SessionCore, "responses">;

@@ -7,11 +7,11 @@
 
 import type { SignalCall } from "../../../../core/sql/analysis/signal_calls.ts";
 import { commandComplete, encodeBackend } from "../../../../core/wire/backend.ts";
+import { bindComplete, decodeBind } from "../../../protocol/messages.ts";
+import { endOfFrame } from "../../../protocol/server_frames.ts";
 import type { Protocol } from "../../../routing/route.ts";
 import { isVirtualPid } from "../../../server/virtual_pids.ts";
 import type { InternalResponses } from "../../handler/internal_responses.ts";
-import { bindComplete, decodeBind } from "../../protocol/messages.ts";
-import { endOfFrame } from "../../protocol/server_frames.ts";
 import { alreadyOpen } from "../../statements/internal_statements.ts";
 import {
   pidParameter,

@@ -1,8 +1,8 @@
 /** The client's Close messages: one node responds, and any other with that name gets an internal Close. */
 
 import { TARGET } from "../../../../core/wire/codes.ts";
-import { closeComplete, cstringEnd, invalidString } from "../../protocol/messages.ts";
-import type { NodeLink } from "../../protocol/pending_response.ts";
+import { closeComplete, cstringEnd, invalidString } from "../../../protocol/messages.ts";
+import type { NodeLink } from "../../../protocol/pending_response.ts";
 import type { Named } from "../../statements/client_names.ts";
 import type { InternalRequests } from "../admit/internal_requests.ts";
 import { respond } from "../admit/local_response.ts";

@@ -1,8 +1,8 @@
 /** Handles the client's Describe: sends it to one node, unless the response is cached. */
 
+import { invalidString, noData, transactionFailed } from "../../../protocol/messages.ts";
+import { IDLE, type NodeLink } from "../../../protocol/pending_response.ts";
 import type { TransactionBlock } from "../../../transaction/transaction_block.ts";
-import { invalidString, noData, transactionFailed } from "../../protocol/messages.ts";
-import { IDLE, type NodeLink } from "../../protocol/pending_response.ts";
 import type { Named } from "../../statements/client_names.ts";
 import { parametersByName } from "../../statements/parameters.ts";
 import { renamed } from "../../statements/shared_statements.ts";

@@ -6,21 +6,21 @@
 import { isAdminStatement } from "../../../../core/reports/show/multi_statement.ts";
 import type { StatementAnalysis } from "../../../../core/sql/analysis/analyze.ts";
 import { FRONTEND } from "../../../../core/wire/codes.ts";
-import type { Target } from "../../../transaction/block_use.ts";
-import type { TransactionBlock } from "../../../transaction/transaction_block.ts";
 import {
   hasPlan,
   isFetch,
   looksStateless,
   mayUseNames,
   resolvesAtExecute,
-} from "../../protocol/effects.ts";
-import { cstringEnd, invalidString, text } from "../../protocol/messages.ts";
-import { retainMessage } from "../../protocol/partial_frame.ts";
-import type { NodeLink } from "../../protocol/pending_response.ts";
-import { isStatementAt } from "../../protocol/statement_request.ts";
-import type { StatementText } from "../../protocol/statement_text.ts";
-import { endsTransaction, isAllowedWhenAborted } from "../../protocol/transaction_ends.ts";
+} from "../../../protocol/effects.ts";
+import { cstringEnd, invalidString, text } from "../../../protocol/messages.ts";
+import { retainMessage } from "../../../protocol/partial_frame.ts";
+import type { NodeLink } from "../../../protocol/pending_response.ts";
+import { isStatementAt } from "../../../protocol/statement_request.ts";
+import type { StatementText } from "../../../protocol/statement_text.ts";
+import { endsTransaction, isAllowedWhenAborted } from "../../../protocol/transaction_ends.ts";
+import type { Target } from "../../../transaction/block_use.ts";
+import type { TransactionBlock } from "../../../transaction/transaction_block.ts";
 import { mayChangeColumns } from "../../statements/columns.ts";
 import { alreadyPrepared } from "../../statements/internal_statements.ts";
 import { isBoundAsText } from "../../statements/parameters.ts";

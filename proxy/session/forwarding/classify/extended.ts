@@ -5,22 +5,22 @@
  */
 
 import { FRONTEND } from "../../../../core/wire/codes.ts";
-import { isLogged } from "../../../transaction/block_use.ts";
-import type { TransactionBlock } from "../../../transaction/transaction_block.ts";
 import {
   anyWriteSql,
   beginsTransaction,
   mayUseNames,
   readsCopyData,
   resolvesAtExecute,
-} from "../../protocol/effects.ts";
-import { closeOf, syncMessage } from "../../protocol/internal_messages.ts";
-import { cstringEnd, invalidString, text } from "../../protocol/messages.ts";
-import type { PendingResponse } from "../../protocol/pending_response.ts";
-import { IDLE } from "../../protocol/pending_response.ts";
-import { int32 } from "../../protocol/server_frames.ts";
-import { isStatementAt } from "../../protocol/statement_request.ts";
-import { mayCommitInternally } from "../../protocol/transaction_ends.ts";
+} from "../../../protocol/effects.ts";
+import { closeOf, syncMessage } from "../../../protocol/internal_messages.ts";
+import { cstringEnd, invalidString, text } from "../../../protocol/messages.ts";
+import type { PendingResponse } from "../../../protocol/pending_response.ts";
+import { IDLE } from "../../../protocol/pending_response.ts";
+import { int32 } from "../../../protocol/server_frames.ts";
+import { isStatementAt } from "../../../protocol/statement_request.ts";
+import { mayCommitInternally } from "../../../protocol/transaction_ends.ts";
+import { isLogged } from "../../../transaction/block_use.ts";
+import type { TransactionBlock } from "../../../transaction/transaction_block.ts";
 import { boundAnalysisOf } from "../../statements/bound_settings.ts";
 import { alreadyOpen } from "../../statements/internal_statements.ts";
 import { parameterCountError } from "../../statements/parameters.ts";

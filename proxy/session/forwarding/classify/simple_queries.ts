@@ -9,15 +9,15 @@ import type { StatementAnalysis } from "../../../../core/sql/analysis/analyze.ts
 import { withEquivalentSet } from "../../../../core/sql/analysis/setting_statements.ts";
 import { discardsAll } from "../../../../core/sql/syntax/statement.ts";
 import { commandComplete } from "../../../../core/wire/backend.ts";
+import { beginsTransaction, mayUseNames, takesSnapshot } from "../../../protocol/effects.ts";
+import { LARGE_MESSAGE_SIZE, queryMessage } from "../../../protocol/messages.ts";
+import type { StatementText } from "../../../protocol/statement_text.ts";
 import type { NodesRoute } from "../../../routing/routes.ts";
 import { isLogged } from "../../../transaction/block_use.ts";
 import type { TransactionBlock } from "../../../transaction/transaction_block.ts";
 import { countGarbage } from "../../../transport/garbage.ts";
 import type { InternalResponses } from "../../handler/internal_responses.ts";
 import { needsLookup } from "../../handler/internal_responses.ts";
-import { beginsTransaction, mayUseNames, takesSnapshot } from "../../protocol/effects.ts";
-import { LARGE_MESSAGE_SIZE, queryMessage } from "../../protocol/messages.ts";
-import type { StatementText } from "../../protocol/statement_text.ts";
 import { columnsChanged } from "../../statements/columns.ts";
 import type { Acquisition } from "../acquire/acquisition.ts";
 import type { CachedResponses } from "../admit/cached_responses.ts";

@@ -4,9 +4,9 @@
  */
 
 import type { NameTarget } from "../../../../core/wire/frontend.ts";
+import { closeOf } from "../../../protocol/internal_messages.ts";
+import { transactionFailed } from "../../../protocol/messages.ts";
 import type { Target } from "../../../transaction/block_use.ts";
-import { closeOf } from "../../protocol/internal_messages.ts";
-import { transactionFailed } from "../../protocol/messages.ts";
 import { UNKNOWN } from "../../statements/statements.ts";
 import type { Acquisition } from "../acquire/acquisition.ts";
 import type { StatementLocations } from "../prepared/statement_locations.ts";

@@ -5,15 +5,15 @@
 
 import { emptySet, writableSet } from "../../../../core/base/shared_empty.ts";
 import type { LookupQuery } from "../../../catalog/lookups/lookup_queries.ts";
-import type { Protocol } from "../../../routing/route.ts";
 import {
   closeInternal,
   flushMessage,
   runInternal,
   syncMessage,
-} from "../../protocol/internal_messages.ts";
-import type { NodeLink } from "../../protocol/pending_response.ts";
-import { fieldOf } from "../../protocol/server_frames.ts";
+} from "../../../protocol/internal_messages.ts";
+import type { NodeLink } from "../../../protocol/pending_response.ts";
+import { fieldOf } from "../../../protocol/server_frames.ts";
+import type { Protocol } from "../../../routing/route.ts";
 import { expectResponses, sendInternal } from "../queue/internal_sends.ts";
 import type { InternalWait } from "../queue/internal_wait.ts";
 import type { Segment } from "../queue/segment.ts";

@@ -10,11 +10,11 @@ import {
 } from "../../../../core/sql/analysis/setting_statements.ts";
 import type { StatementAnalysis } from "../../../../core/sql/analysis/statement_analysis.ts";
 import { discardsAll } from "../../../../core/sql/syntax/statement.ts";
+import { queryMessage } from "../../../protocol/messages.ts";
+import type { NodeLink, PendingResponse } from "../../../protocol/pending_response.ts";
+import { IDLE } from "../../../protocol/pending_response.ts";
+import { fieldOf, isCancelRequest } from "../../../protocol/server_frames.ts";
 import { isSetTransaction } from "../../../routing/local_settings.ts";
-import { queryMessage } from "../../protocol/messages.ts";
-import type { NodeLink, PendingResponse } from "../../protocol/pending_response.ts";
-import { IDLE } from "../../protocol/pending_response.ts";
-import { fieldOf, isCancelRequest } from "../../protocol/server_frames.ts";
 import type { InternalWait } from "../queue/internal_wait.ts";
 import { analysisOfPending, mayHaveCommitted } from "../queue/pending_statements.ts";
 import type { SessionCore } from "../queue/session_core.ts";

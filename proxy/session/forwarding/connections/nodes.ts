@@ -5,9 +5,9 @@
 
 import type { NodeId } from "../../../../core/base/state.ts";
 import type { StatementAnalysis } from "../../../../core/sql/analysis/statement_analysis.ts";
-import { mayDropNames } from "../../protocol/effects.ts";
-import type { NodeLink } from "../../protocol/pending_response.ts";
-import { FAILED, IDLE } from "../../protocol/pending_response.ts";
+import { mayDropNames } from "../../../protocol/effects.ts";
+import type { NodeLink } from "../../../protocol/pending_response.ts";
+import { FAILED, IDLE } from "../../../protocol/pending_response.ts";
 import { Pipeline } from "../queue/pipeline.ts";
 import type { Segment } from "../queue/segment.ts";
 import type { SessionCore } from "../queue/session_core.ts";

@@ -5,9 +5,9 @@
 
 import type { StatementAnalysis } from "../../../../core/sql/analysis/analyze.ts";
 import { discardsAll } from "../../../../core/sql/syntax/statement.ts";
-import { closeAndRun } from "../../protocol/internal_messages.ts";
-import { queryMessage } from "../../protocol/messages.ts";
-import type { NodeLink } from "../../protocol/pending_response.ts";
+import { closeAndRun } from "../../../protocol/internal_messages.ts";
+import { queryMessage } from "../../../protocol/messages.ts";
+import type { NodeLink } from "../../../protocol/pending_response.ts";
 import { sendInternal } from "../queue/internal_sends.ts";
 import type { SessionCore } from "../queue/session_core.ts";
 import { ParameterRestore } from "../queue/subjects.ts";

@@ -6,20 +6,20 @@
 import { encodeBackend } from "../../../../core/wire/backend.ts";
 import { BACKEND } from "../../../../core/wire/codes.ts";
 import { backendBodySizeMax, FrameDecoder } from "../../../../core/wire/frame.ts";
-import type { TransactionBlock } from "../../../transaction/transaction_block.ts";
 import {
   closeInternal,
   INTERNAL_NAME,
   runInternal,
   syncMessage,
-} from "../../protocol/internal_messages.ts";
+} from "../../../protocol/internal_messages.ts";
 import {
   IDLE,
   IN_TRANSACTION,
   type NodeLink,
   type ResponseKind,
-} from "../../protocol/pending_response.ts";
-import { isFatal } from "../../protocol/server_frames.ts";
+} from "../../../protocol/pending_response.ts";
+import { isFatal } from "../../../protocol/server_frames.ts";
+import type { TransactionBlock } from "../../../transaction/transaction_block.ts";
 import type { Segment } from "../queue/segment.ts";
 import type { SessionCore } from "../queue/session_core.ts";
 

@@ -13,8 +13,8 @@ import {
 import { runsInFailedTransaction } from "../../../../core/sql/analysis/transaction_end.ts";
 import { discardsAll } from "../../../../core/sql/syntax/statement.ts";
 import { UTF8 } from "../../../../core/wire/encodings.ts";
+import { commitOf, mayCommitInternally } from "../../../protocol/transaction_ends.ts";
 import { setsSessionScope } from "../../../routing/session_routing.ts";
-import { commitOf, mayCommitInternally } from "../../protocol/transaction_ends.ts";
 
 /** `needsPrimary`: a standby rejects the statement, or the reads after it. */
 type Entry = SettingStatement & { readonly needsPrimary?: boolean };

@@ -4,9 +4,9 @@
  */
 
 import type { StatementAnalysis } from "../../../../core/sql/analysis/statement_analysis.ts";
-import { maySet } from "../../protocol/effects.ts";
-import type { NodeLink } from "../../protocol/pending_response.ts";
-import { commitOf, mayEnd } from "../../protocol/transaction_ends.ts";
+import { maySet } from "../../../protocol/effects.ts";
+import type { NodeLink } from "../../../protocol/pending_response.ts";
+import { commitOf, mayEnd } from "../../../protocol/transaction_ends.ts";
 
 /** A statement has succeeded on the primary. */
 export function recordUninspected(link: NodeLink, analysis: StatementAnalysis): void {

@@ -2,12 +2,18 @@
 
 import type { StatementAnalysis } from "../../../../core/sql/analysis/analyze.ts";
 import { areEqual } from "../../../../core/wire/compare.ts";
+import { beginComplete } from "../../../protocol/effects.ts";
+import {
+  bindComplete,
+  noData,
+  parseComplete,
+  readyWith,
+  text,
+} from "../../../protocol/messages.ts";
+import { IN_TRANSACTION } from "../../../protocol/pending_response.ts";
+import type { StatementRequest } from "../../../protocol/statement_request.ts";
 import { runMessages } from "../../../transaction/block_log.ts";
 import { isDeclarable } from "../../../transaction/transaction_block.ts";
-import { beginComplete } from "../../protocol/effects.ts";
-import { bindComplete, noData, parseComplete, readyWith, text } from "../../protocol/messages.ts";
-import { IN_TRANSACTION } from "../../protocol/pending_response.ts";
-import type { StatementRequest } from "../../protocol/statement_request.ts";
 import { hasNoValues } from "../route/request_shape.ts";
 
 /** Common to all requests of one pattern. */

@@ -1,5 +1,5 @@
+import type { NodeLink } from "../../../protocol/pending_response.ts";
 import type { StatementCounter } from "../../handler/ports.ts";
-import type { NodeLink } from "../../protocol/pending_response.ts";
 import type { RequestStart } from "../../statements/statement_sharing.ts";
 import type { CachedBegin } from "./cached_begin.ts";
 import type { FastPathRequest } from "./fast_path_cache.ts";

@@ -5,12 +5,12 @@
 
 import type { NodeId } from "../../../../core/base/state.ts";
 import { FRONTEND } from "../../../../core/wire/codes.ts";
+import { takesDefaultIsolation } from "../../../protocol/effects.ts";
+import { type ByteSink, type NodeLink, nullSink } from "../../../protocol/pending_response.ts";
 import type { BlockServer } from "../../../routing/block_key.ts";
 import { type BlockKey, NO_TRANSACTION, serverIn } from "../../../routing/block_key.ts";
 import type { RouteReason } from "../../../routing/routes.ts";
 import type { StatementCounter } from "../../handler/ports.ts";
-import { takesDefaultIsolation } from "../../protocol/effects.ts";
-import { type ByteSink, type NodeLink, nullSink } from "../../protocol/pending_response.ts";
 import { PerReadNode } from "../../router/per_read_node.ts";
 import type { RouteDependencies } from "../../router/route_cache.ts";
 import { FastPathCache, type FastPathRequest } from "./fast_path_cache.ts";

@@ -4,12 +4,12 @@
  */
 
 import { hasAt } from "../../../../core/wire/compare.ts";
-import { IN_TRANSACTION } from "../../protocol/pending_response.ts";
+import { IN_TRANSACTION } from "../../../protocol/pending_response.ts";
 import {
   isSuccessResponse,
   READY_SIZE,
   stripDeferredBegin,
-} from "../../protocol/success_response.ts";
+} from "../../../protocol/success_response.ts";
 import type { RequestStart } from "../../statements/statement_sharing.ts";
 import { afterBegin } from "../../statements/statement_sharing.ts";
 import type { CachedBegin } from "./cached_begin.ts";

@@ -1,8 +1,8 @@
 /** Records the effects and pending responses of a fast-path request, as the general path would have. */
 
+import { hasPlan } from "../../../protocol/effects.ts";
+import { endsTransaction } from "../../../protocol/transaction_ends.ts";
 import type { TransactionBlock } from "../../../transaction/transaction_block.ts";
-import { hasPlan } from "../../protocol/effects.ts";
-import { endsTransaction } from "../../protocol/transaction_ends.ts";
 import { Portal } from "../../statements/statements.ts";
 import type { SessionNodes } from "../connections/nodes.ts";
 import type { SessionCore } from "../queue/session_core.ts";

@@ -1,8 +1,8 @@
 /** Recognizes a request that differs from an earlier one only in its constants, or in the values of its Bind. */
 import { fixedLength, matchesBytes } from "../../../../core/sql/syntax/byte_pattern.ts";
 import { areEqualAt } from "../../../../core/wire/compare.ts";
-import { int32 } from "../../protocol/server_frames.ts";
-import type { StatementRequest } from "../../protocol/statement_request.ts";
+import { int32 } from "../../../protocol/server_frames.ts";
+import type { StatementRequest } from "../../../protocol/statement_request.ts";
 import { renamed } from "../../statements/shared_statements.ts";
 
 /** The pattern of the text of a Query (`bytePatternOf`), or the messages of the extended protocol. */

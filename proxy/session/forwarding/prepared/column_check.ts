@@ -5,9 +5,9 @@
  */
 
 import { areEqual } from "../../../../core/wire/compare.ts";
-import { flushMessage } from "../../protocol/internal_messages.ts";
-import { transactionFailed } from "../../protocol/messages.ts";
-import { IDLE, type NodeLink, type PendingResponse } from "../../protocol/pending_response.ts";
+import { flushMessage } from "../../../protocol/internal_messages.ts";
+import { transactionFailed } from "../../../protocol/messages.ts";
+import { IDLE, type NodeLink, type PendingResponse } from "../../../protocol/pending_response.ts";
 import {
   areSameColumns,
   type Columns,

@@ -4,10 +4,10 @@
  */
 
 import type { StatementAnalysis } from "../../../../core/sql/analysis/analyze.ts";
-import { isFetch, mayReturnRows } from "../../protocol/effects.ts";
-import { describeOf } from "../../protocol/internal_messages.ts";
-import { noData } from "../../protocol/messages.ts";
-import type { NodeLink } from "../../protocol/pending_response.ts";
+import { isFetch, mayReturnRows } from "../../../protocol/effects.ts";
+import { describeOf } from "../../../protocol/internal_messages.ts";
+import { noData } from "../../../protocol/messages.ts";
+import type { NodeLink } from "../../../protocol/pending_response.ts";
 import {
   areSameColumns,
   columnsIn,

@@ -5,8 +5,8 @@
  */
 
 import type { StatementAnalysis } from "../../../../core/sql/analysis/analyze.ts";
+import { IDLE, type NodeLink, type PendingResponse } from "../../../protocol/pending_response.ts";
 import type { Protocol } from "../../../routing/route.ts";
-import { IDLE, type NodeLink, type PendingResponse } from "../../protocol/pending_response.ts";
 import {
   areSameColumns,
   type Columns,

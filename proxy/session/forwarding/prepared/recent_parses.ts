@@ -3,7 +3,7 @@
  * comparing bytes avoids decoding it.
  */
 import { hasAt } from "../../../../core/wire/compare.ts";
-import { keyOfBytes } from "../../protocol/request_keys.ts";
+import { keyOfBytes } from "../../../protocol/request_keys.ts";
 import type { Prepared } from "../../statements/statements.ts";
 
 const COUNT_MAX = 16;

@@ -3,7 +3,7 @@
  * Under transaction pooling, another client may already have prepared it there.
  */
 
-import type { NodeLink, PendingResponse } from "../../protocol/pending_response.ts";
+import type { NodeLink, PendingResponse } from "../../../protocol/pending_response.ts";
 import type { SqlStatement } from "../../statements/confirmed_statements.ts";
 import { typedParse, typedParseOfSql } from "../../statements/parameters.ts";
 import type { SharedStatement } from "../../statements/shared_statements.ts";

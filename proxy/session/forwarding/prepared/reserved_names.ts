@@ -3,8 +3,8 @@
  * and accept a DEALLOCATE.
  */
 
-import { bindOf, closeOf, INTERNAL_NAME, parseOf } from "../../protocol/internal_messages.ts";
-import { type NodeLink, noLinks } from "../../protocol/pending_response.ts";
+import { bindOf, closeOf, INTERNAL_NAME, parseOf } from "../../../protocol/internal_messages.ts";
+import { type NodeLink, noLinks } from "../../../protocol/pending_response.ts";
 import { type Sender, sendClose, sendInternal } from "../queue/internal_sends.ts";
 
 const empty: readonly never[] = [];

@@ -1,7 +1,7 @@
 /** Chooses the copy of a shared statement that a client's Bind uses. */
 
-import { emptyDescription } from "../../protocol/messages.ts";
-import type { NodeLink } from "../../protocol/pending_response.ts";
+import { emptyDescription } from "../../../protocol/messages.ts";
+import type { NodeLink } from "../../../protocol/pending_response.ts";
 import { areSameColumns } from "../../statements/columns.ts";
 import { canUseCopy, needsCustomPlan } from "../../statements/shared_statements.ts";
 import type { StatementCopy } from "../../statements/statement_cache.ts";

@@ -7,10 +7,14 @@ import type { NodeId } from "../../../../core/base/state.ts";
 import type { StatementAnalysis } from "../../../../core/sql/analysis/analyze.ts";
 import { stillPrepared } from "../../../../core/sql/analysis/prepare_analysis.ts";
 import { discardsAll } from "../../../../core/sql/syntax/statement.ts";
+import { mayPrepare, mayUseNames } from "../../../protocol/effects.ts";
+import { INTERNAL_NAME } from "../../../protocol/internal_messages.ts";
+import {
+  type NodeLink,
+  noLinks,
+  type PendingResponse,
+} from "../../../protocol/pending_response.ts";
 import type { Protocol } from "../../../routing/route.ts";
-import { mayPrepare, mayUseNames } from "../../protocol/effects.ts";
-import { INTERNAL_NAME } from "../../protocol/internal_messages.ts";
-import { type NodeLink, noLinks, type PendingResponse } from "../../protocol/pending_response.ts";
 import { namesUsed } from "../../statements/names_used.ts";
 import type { StatementRegistry } from "../../statements/statement_registry.ts";
 import type { Prepared } from "../../statements/statements.ts";

@@ -1,10 +1,10 @@
 /** Offers a request that is sent as a whole to `auto_prepare`. */
 
 import { FRONTEND } from "../../../../core/wire/codes.ts";
+import { beginsTransaction } from "../../../protocol/effects.ts";
+import { IDLE, IN_TRANSACTION, type NodeLink } from "../../../protocol/pending_response.ts";
+import { executionAt, statementRequestAt } from "../../../protocol/statement_request.ts";
 import type { SessionPorts } from "../../handler/ports.ts";
-import { beginsTransaction } from "../../protocol/effects.ts";
-import { IDLE, IN_TRANSACTION, type NodeLink } from "../../protocol/pending_response.ts";
-import { executionAt, statementRequestAt } from "../../protocol/statement_request.ts";
 import type { SessionRouter } from "../../router/router.ts";
 import { endOfMessage, peekStatement } from "../../statements/peek_statement.ts";
 import type { RequestStart } from "../../statements/statement_sharing.ts";

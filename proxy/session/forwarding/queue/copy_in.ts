@@ -4,9 +4,9 @@
  * otherwise. Other messages must wait until it is certain.
  */
 import type { StatementAnalysis } from "../../../../core/sql/analysis/analyze.ts";
-import { mayBeMultiStatement, mayReadCopyData } from "../../protocol/effects.ts";
-import { queryMessage } from "../../protocol/messages.ts";
-import type { NodeLink, PendingResponse } from "../../protocol/pending_response.ts";
+import { mayBeMultiStatement, mayReadCopyData } from "../../../protocol/effects.ts";
+import { queryMessage } from "../../../protocol/messages.ts";
+import type { NodeLink, PendingResponse } from "../../../protocol/pending_response.ts";
 import type { Outbound } from "./outbound.ts";
 import type { Responses } from "./responses.ts";
 import type { Segment } from "./segment.ts";

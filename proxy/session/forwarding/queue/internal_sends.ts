@@ -9,10 +9,14 @@ import {
   INTERNAL_NAME,
   parseOf,
   syncMessage,
-} from "../../protocol/internal_messages.ts";
-import type { NodeLink, PendingResponse, ResponseKind } from "../../protocol/pending_response.ts";
-import { FORCED_ABORT } from "../../protocol/pending_response.ts";
-import { endOfFrame } from "../../protocol/server_frames.ts";
+} from "../../../protocol/internal_messages.ts";
+import type {
+  NodeLink,
+  PendingResponse,
+  ResponseKind,
+} from "../../../protocol/pending_response.ts";
+import { FORCED_ABORT } from "../../../protocol/pending_response.ts";
+import { endOfFrame } from "../../../protocol/server_frames.ts";
 import type { Outbound } from "./outbound.ts";
 import type { Responses } from "./responses.ts";
 import type { SequenceSubject, Subject } from "./subjects.ts";

@@ -1,6 +1,10 @@
 /** Tracks a server's progress through its pending messages, including those it skips. */
 import { BACKEND } from "../../../../core/wire/codes.ts";
-import type { NodeLink, PendingResponse, ResponseKind } from "../../protocol/pending_response.ts";
+import type {
+  NodeLink,
+  PendingResponse,
+  ResponseKind,
+} from "../../../protocol/pending_response.ts";
 
 const SPACE = 0x20;
 const ZERO = 0x30;

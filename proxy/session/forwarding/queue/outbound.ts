@@ -5,8 +5,8 @@
 
 import { withItem } from "../../../../core/base/shared_empty.ts";
 import { FRONTEND } from "../../../../core/wire/codes.ts";
+import type { NodeLink } from "../../../protocol/pending_response.ts";
 import type { SessionPorts } from "../../handler/ports.ts";
-import type { NodeLink } from "../../protocol/pending_response.ts";
 import type { SessionRouter } from "../../router/router.ts";
 import type { Opening, RequestStart } from "../../statements/statement_sharing.ts";
 import { afterBegin } from "../../statements/statement_sharing.ts";

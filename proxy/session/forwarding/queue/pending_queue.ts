@@ -4,7 +4,6 @@
 
 import { withItem } from "../../../../core/base/shared_empty.ts";
 import type { NodeId } from "../../../../core/base/state.ts";
-import { countGarbage } from "../../../transport/garbage.ts";
 import {
   type ByteSink,
   endsRequest,
@@ -12,8 +11,9 @@ import {
   PendingResponse,
   type ResponseKind,
   type Visibility,
-} from "../../protocol/pending_response.ts";
-import { Ring } from "../../protocol/ring.ts";
+} from "../../../protocol/pending_response.ts";
+import { Ring } from "../../../protocol/ring.ts";
+import { countGarbage } from "../../../transport/garbage.ts";
 import type { Pipeline } from "./pipeline.ts";
 import type { Subject } from "./subjects.ts";
 

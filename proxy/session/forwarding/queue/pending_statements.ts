@@ -2,8 +2,8 @@
 
 import type { StatementAnalysis } from "../../../../core/sql/analysis/analyze.ts";
 import { isOnlyControl, isPlainEnd } from "../../../../core/sql/analysis/transaction_end.ts";
-import type { NodeLink, PendingResponse } from "../../protocol/pending_response.ts";
-import { endsRequest, IDLE } from "../../protocol/pending_response.ts";
+import type { NodeLink, PendingResponse } from "../../../protocol/pending_response.ts";
+import { endsRequest, IDLE } from "../../../protocol/pending_response.ts";
 import { Portal, Prepared } from "../../statements/statements.ts";
 import type { PendingQueue } from "./pending_queue.ts";
 import { subjectOf } from "./subjects.ts";

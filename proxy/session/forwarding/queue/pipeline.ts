@@ -4,7 +4,7 @@
  */
 
 import type { StatementAnalysis } from "../../../../core/sql/analysis/statement_analysis.ts";
-import { mayBeMultiStatement, mayDeallocate, mayReadCopyData } from "../../protocol/effects.ts";
+import { mayBeMultiStatement, mayDeallocate, mayReadCopyData } from "../../../protocol/effects.ts";
 
 /**
  * A DEALLOCATE's response determines which statements exist. It may also trigger an internal Close,

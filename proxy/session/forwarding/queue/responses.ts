@@ -3,14 +3,14 @@
 import { withItem } from "../../../../core/base/shared_empty.ts";
 import type { NodeId } from "../../../../core/base/state.ts";
 import { BACKEND } from "../../../../core/wire/codes.ts";
-import type { ClientTransaction } from "../../../transaction/client_transaction.ts";
-import { readyWith } from "../../protocol/messages.ts";
+import { readyWith } from "../../../protocol/messages.ts";
 import {
   type ByteSink,
   FAILED,
   nullLink,
   type PendingResponse,
-} from "../../protocol/pending_response.ts";
+} from "../../../protocol/pending_response.ts";
+import type { ClientTransaction } from "../../../transaction/client_transaction.ts";
 import { PendingQueue } from "./pending_queue.ts";
 
 /** A node's socket is paused when this many bytes are buffered. */

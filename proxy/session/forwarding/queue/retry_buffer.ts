@@ -2,8 +2,8 @@
  * Buffers the pending requests, to send them again if their server fails or they are evicted. The bytes
  * are copied because receive buffers are reused.
  */
-import { noBytes } from "../../protocol/partial_frame.ts";
-import { endOfRequest } from "../../protocol/request_boundaries.ts";
+import { noBytes } from "../../../protocol/partial_frame.ts";
+import { endOfRequest } from "../../../protocol/request_boundaries.ts";
 
 /** Longer requests are not retried. */
 const SIZE_MAX = 1024 * 1024;

@@ -5,7 +5,7 @@
  */
 
 import type { StatementAnalysis } from "../../../../core/sql/analysis/statement_analysis.ts";
-import { mustPrecedeQueries, takesSnapshot } from "../../protocol/effects.ts";
+import { mustPrecedeQueries, takesSnapshot } from "../../../protocol/effects.ts";
 import {
   closeAndRun,
   closeInternal,
@@ -14,10 +14,10 @@ import {
   INTERNAL_NAME,
   parseOf,
   syncMessage,
-} from "../../protocol/internal_messages.ts";
-import type { NodeLink, Visibility } from "../../protocol/pending_response.ts";
-import { IDLE } from "../../protocol/pending_response.ts";
-import { endsWithoutChain } from "../../protocol/transaction_ends.ts";
+} from "../../../protocol/internal_messages.ts";
+import type { NodeLink, Visibility } from "../../../protocol/pending_response.ts";
+import { IDLE } from "../../../protocol/pending_response.ts";
+import { endsWithoutChain } from "../../../protocol/transaction_ends.ts";
 import { sendAbort, sendInternal, sendSync } from "./internal_sends.ts";
 import type { SessionCore } from "./session_core.ts";
 import { BEFORE_QUERY } from "./subjects.ts";

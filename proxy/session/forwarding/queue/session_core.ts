@@ -5,10 +5,10 @@
 
 import type { SessionStateLevel } from "../../../../core/sql/analysis/session_effects.ts";
 import type { StatementAnalysis } from "../../../../core/sql/analysis/statement_analysis.ts";
+import type { NodeLink } from "../../../protocol/pending_response.ts";
 import type { ClientTransaction } from "../../../transaction/client_transaction.ts";
 import type { ClientStream } from "../../handler/client_stream.ts";
 import type { Observer, SessionPorts } from "../../handler/ports.ts";
-import type { NodeLink } from "../../protocol/pending_response.ts";
 import type { SessionCache } from "../../query_cache/session_cache.ts";
 import type { SessionRouter } from "../../router/router.ts";
 import type { ClientNames } from "../../statements/client_names.ts";

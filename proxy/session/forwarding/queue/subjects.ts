@@ -2,12 +2,12 @@
 
 import type { StatementAnalysis } from "../../../../core/sql/analysis/analyze.ts";
 import { areEqual } from "../../../../core/wire/compare.ts";
-import type { Protocol } from "../../../routing/route.ts";
 import type {
   FORCED_ABORT,
   PendingResponse,
   ResponseKind,
-} from "../../protocol/pending_response.ts";
+} from "../../../protocol/pending_response.ts";
+import type { Protocol } from "../../../routing/route.ts";
 import type { Closing } from "../../statements/client_names.ts";
 import type { Description } from "../../statements/columns.ts";
 import type { Portal, Prepared, UNKNOWN } from "../../statements/statements.ts";

@@ -7,11 +7,10 @@
  */
 
 import { BACKEND } from "../../../../core/wire/codes.ts";
-import { copyOfChunk } from "../../../transport/garbage.ts";
-import { readyWith } from "../../protocol/messages.ts";
-import { PartialFrame } from "../../protocol/partial_frame.ts";
-import type { NodeLink, PendingResponse } from "../../protocol/pending_response.ts";
-import { endsRequest, IDLE } from "../../protocol/pending_response.ts";
+import { readyWith } from "../../../protocol/messages.ts";
+import { PartialFrame } from "../../../protocol/partial_frame.ts";
+import type { NodeLink, PendingResponse } from "../../../protocol/pending_response.ts";
+import { endsRequest, IDLE } from "../../../protocol/pending_response.ts";
 import {
   endOfSeries,
   int32,
@@ -22,7 +21,8 @@ import {
   isShutdownError,
   isStreamable,
   isValidHeader,
-} from "../../protocol/server_frames.ts";
+} from "../../../protocol/server_frames.ts";
+import { copyOfChunk } from "../../../transport/garbage.ts";
 import {
   headOf,
   ignoreSyncs,

@@ -9,7 +9,7 @@ import {
   isFatal,
   isStreamable,
   isValidHeader,
-} from "../../protocol/server_frames.ts";
+} from "../../../protocol/server_frames.ts";
 
 /**
  * Connection failure, recovery conflict, insufficient resources, operator intervention, and system

@@ -2,13 +2,13 @@
 
 import type { RouteReason } from "../../../../core/reports/view/route_reasons.ts";
 import { isPlainEnd } from "../../../../core/sql/analysis/transaction_end.ts";
+import type { NodeLink } from "../../../protocol/pending_response.ts";
+import type { StatementText } from "../../../protocol/statement_text.ts";
 import { isReplayable, isReplayableOnPrimary } from "../../../routing/local_settings.ts";
 import { hasOneSnapshot } from "../../../routing/snapshot_routing.ts";
 import type { BlockLog } from "../../../transaction/block_log.ts";
 import type { BlockUse, Target } from "../../../transaction/block_use.ts";
 import type { ClientTransaction } from "../../../transaction/client_transaction.ts";
-import type { NodeLink } from "../../protocol/pending_response.ts";
-import type { StatementText } from "../../protocol/statement_text.ts";
 import type { RequestShape } from "./request_shape.ts";
 
 /** The state of an open block and of its session. */

@@ -15,6 +15,7 @@ import {
 import type { StatementAnalysis } from "../../../../core/sql/analysis/analyze.ts";
 import { toErrorResponse } from "../../../../core/wire/backend.ts";
 import { BACKEND } from "../../../../core/wire/codes.ts";
+import type { NodeLink } from "../../../protocol/pending_response.ts";
 import { primaryOf, redirectOf } from "../../../routing/balance.ts";
 import { DENIED_RETRY_MS } from "../../../routing/fence/position_connection.ts";
 import type { ServerConnection } from "../../../routing/fence/replay_positions.ts";
@@ -22,7 +23,6 @@ import type { FencePoint, WalFence } from "../../../routing/fence/wal_fence.ts";
 import type { FenceStep, SessionFence, Visibility } from "../../../routing/freshness.ts";
 import type { Protocol } from "../../../routing/route.ts";
 import { mayTakeSnapshot } from "../../../routing/snapshot_routing.ts";
-import type { NodeLink } from "../../protocol/pending_response.ts";
 import type { InternalQueries } from "../connections/internal_queries.ts";
 import type { SessionNodes } from "../connections/nodes.ts";
 import type { HandlerEvents, SessionCore } from "../queue/session_core.ts";

@@ -2,12 +2,12 @@
 
 import type { NodeId } from "../../../../core/base/state.ts";
 import { isModelLookup } from "../../../catalog/lookups/session_model.ts";
+import type { NodeLink } from "../../../protocol/pending_response.ts";
+import { FAILED } from "../../../protocol/pending_response.ts";
 import type { CatalogLookup } from "../../../routing/catalog_lookups.ts";
 import type { Protocol } from "../../../routing/route.ts";
 import type { LookupRoute } from "../../../routing/routes.ts";
 import type { TransactionBlock } from "../../../transaction/transaction_block.ts";
-import type { NodeLink } from "../../protocol/pending_response.ts";
-import { FAILED } from "../../protocol/pending_response.ts";
 import type { SessionRouter } from "../../router/router.ts";
 import type { InternalQueries } from "../connections/internal_queries.ts";
 import type { SessionCore } from "../queue/session_core.ts";

@@ -2,10 +2,10 @@
 
 import { FRONTEND } from "../../../../core/wire/codes.ts";
 import { HEADER_SIZE } from "../../../../core/wire/frame.ts";
-import { text } from "../../protocol/messages.ts";
-import { int32 } from "../../protocol/server_frames.ts";
-import type { StatementRequest } from "../../protocol/statement_request.ts";
-import { statementRequestAt } from "../../protocol/statement_request.ts";
+import { text } from "../../../protocol/messages.ts";
+import { int32 } from "../../../protocol/server_frames.ts";
+import type { StatementRequest } from "../../../protocol/statement_request.ts";
+import { statementRequestAt } from "../../../protocol/statement_request.ts";
 import { int16 } from "../../statements/parameters.ts";
 import { endOfMessage } from "../../statements/peek_statement.ts";
 

@@ -2,9 +2,9 @@
 
 import type { RouteReason } from "../../../../core/reports/view/route_reasons.ts";
 import type { StatementAnalysis } from "../../../../core/sql/analysis/statement_analysis.ts";
+import type { NodeLink } from "../../../protocol/pending_response.ts";
+import type { StatementText } from "../../../protocol/statement_text.ts";
 import type { TransactionBlock } from "../../../transaction/transaction_block.ts";
-import type { NodeLink } from "../../protocol/pending_response.ts";
-import type { StatementText } from "../../protocol/statement_text.ts";
 import type { SessionNodes } from "../connections/nodes.ts";
 import type { SessionCore } from "../queue/session_core.ts";
 import type { TransactionManager } from "../transactions/transaction_manager.ts";

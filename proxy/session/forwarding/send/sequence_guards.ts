@@ -1,9 +1,9 @@
 /** Keeps currval() and lastval() from returning a value that another client left on a pooled connection. */
 
 import type { StatementAnalysis } from "../../../../core/sql/analysis/analyze.ts";
-import { closeAndRun } from "../../protocol/internal_messages.ts";
-import { queryMessage } from "../../protocol/messages.ts";
-import type { NodeLink } from "../../protocol/pending_response.ts";
+import { closeAndRun } from "../../../protocol/internal_messages.ts";
+import { queryMessage } from "../../../protocol/messages.ts";
+import type { NodeLink } from "../../../protocol/pending_response.ts";
 import { sendInternal } from "../queue/internal_sends.ts";
 import type { SessionCore } from "../queue/session_core.ts";
 

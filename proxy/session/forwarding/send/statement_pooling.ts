@@ -1,7 +1,7 @@
 /** pool_mode = statement: ends the session of a client whose request leaves a transaction block open. */
 
 import type { StatementAnalysis } from "../../../../core/sql/analysis/statement_analysis.ts";
-import { beginsTransaction, mayBeMultiStatement } from "../../protocol/effects.ts";
+import { beginsTransaction, mayBeMultiStatement } from "../../../protocol/effects.ts";
 import type { SessionNodes } from "../connections/nodes.ts";
 import type { SessionCore } from "../queue/session_core.ts";
 

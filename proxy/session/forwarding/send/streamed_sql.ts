@@ -11,8 +11,8 @@ import { hasDoBlock } from "../../../../core/sql/analysis/unparsed_sql.ts";
 import { SqlOutline } from "../../../../core/sql/syntax/outline.ts";
 import { FRONTEND } from "../../../../core/wire/codes.ts";
 import { HEADER_SIZE } from "../../../../core/wire/frame.ts";
+import { latin1Text } from "../../../protocol/messages.ts";
 import { countGarbage } from "../../../transport/garbage.ts";
-import { latin1Text } from "../../protocol/messages.ts";
 
 const WINDOW_SIZE = 64 * 1024;
 /** Windows overlap, so that a statement that crosses a boundary is found. */

@@ -1,15 +1,15 @@
 import type { NodeId } from "../../../../core/base/state.ts";
 import type { StatementAnalysis } from "../../../../core/sql/analysis/analyze.ts";
 import { stateFlag } from "../../../../core/sql/analysis/session_state_flags.ts";
-import { recordResetRollback, setsSessionScope } from "../../../routing/session_routing.ts";
-import { anyWriteSql, mayBeMultiStatement, mayPartlyPersist } from "../../protocol/effects.ts";
+import { anyWriteSql, mayBeMultiStatement, mayPartlyPersist } from "../../../protocol/effects.ts";
 import {
   endsRequest,
   FAILED,
   IN_TRANSACTION,
   type NodeLink,
   type PendingResponse,
-} from "../../protocol/pending_response.ts";
+} from "../../../protocol/pending_response.ts";
+import { recordResetRollback, setsSessionScope } from "../../../routing/session_routing.ts";
 import { isChange } from "../../statements/client_names.ts";
 import { Prepared, UNKNOWN } from "../../statements/statements.ts";
 import type { NodeSettings } from "../connections/node_settings.ts";

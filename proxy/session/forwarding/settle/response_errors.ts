@@ -1,10 +1,15 @@
 /** Applies a server's errors to the session, and decides what the client sees of them. */
 
-import { syncMessage } from "../../protocol/internal_messages.ts";
-import { withPosition } from "../../protocol/messages.ts";
-import type { NodeLink, PendingResponse } from "../../protocol/pending_response.ts";
-import { endsRequest, FORCED_ABORT } from "../../protocol/pending_response.ts";
-import { fieldOf, isBeforePortal, isCancellation, isFatal } from "../../protocol/server_frames.ts";
+import { syncMessage } from "../../../protocol/internal_messages.ts";
+import { withPosition } from "../../../protocol/messages.ts";
+import type { NodeLink, PendingResponse } from "../../../protocol/pending_response.ts";
+import { endsRequest, FORCED_ABORT } from "../../../protocol/pending_response.ts";
+import {
+  fieldOf,
+  isBeforePortal,
+  isCancellation,
+  isFatal,
+} from "../../../protocol/server_frames.ts";
 import { withClientName } from "../../statements/shared_statements.ts";
 import { Portal } from "../../statements/statements.ts";
 import type { InternalQueries } from "../connections/internal_queries.ts";

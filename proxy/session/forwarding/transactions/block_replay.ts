@@ -1,12 +1,12 @@
 /** The internal messages that open a block on a server, and that roll it back there. */
 
 import type { StatementAnalysis } from "../../../../core/sql/analysis/statement_analysis.ts";
+import { isSavepoint } from "../../../protocol/effects.ts";
+import { queryMessage } from "../../../protocol/messages.ts";
+import { concatenated } from "../../../protocol/partial_frame.ts";
+import type { NodeLink } from "../../../protocol/pending_response.ts";
+import { IDLE, IN_TRANSACTION } from "../../../protocol/pending_response.ts";
 import type { BlockLog } from "../../../transaction/block_log.ts";
-import { isSavepoint } from "../../protocol/effects.ts";
-import { queryMessage } from "../../protocol/messages.ts";
-import { concatenated } from "../../protocol/partial_frame.ts";
-import type { NodeLink } from "../../protocol/pending_response.ts";
-import { IDLE, IN_TRANSACTION } from "../../protocol/pending_response.ts";
 import { expectResponses } from "../queue/internal_sends.ts";
 import type { SessionCore } from "../queue/session_core.ts";
 import { MOVE, REPLAY } from "../queue/subjects.ts";

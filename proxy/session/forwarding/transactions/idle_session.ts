@@ -1,8 +1,8 @@
 /** Tells whether earlier requests have left anything that could affect the next one. */
 
 import type { StatementAnalysis } from "../../../../core/sql/analysis/statement_analysis.ts";
+import { FAILED, IDLE } from "../../../protocol/pending_response.ts";
 import type { TransactionBlock } from "../../../transaction/transaction_block.ts";
-import { FAILED, IDLE } from "../../protocol/pending_response.ts";
 import type { CopyIn } from "../queue/copy_in.ts";
 import type { Segment } from "../queue/segment.ts";
 import type { SessionCore } from "../queue/session_core.ts";

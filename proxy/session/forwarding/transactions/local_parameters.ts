@@ -10,8 +10,8 @@ import {
   writableSet,
 } from "../../../../core/base/shared_empty.ts";
 import { HEADER_SIZE } from "../../../../core/wire/frame.ts";
-import { cstringEnd, text } from "../../protocol/messages.ts";
-import type { PendingResponse } from "../../protocol/pending_response.ts";
+import { cstringEnd, text } from "../../../protocol/messages.ts";
+import type { PendingResponse } from "../../../protocol/pending_response.ts";
 import type { SessionCore } from "../queue/session_core.ts";
 import { MOVE } from "../queue/subjects.ts";
 

@@ -5,11 +5,11 @@
 
 import { FRONTEND } from "../../../../core/wire/codes.ts";
 import { HEADER_SIZE } from "../../../../core/wire/frame.ts";
+import { cancelled } from "../../../protocol/messages.ts";
+import { FAILED } from "../../../protocol/pending_response.ts";
+import { isSimpleRequest } from "../../../protocol/request_boundaries.ts";
 import type { TransactionBlock } from "../../../transaction/transaction_block.ts";
 import { isDeclarable } from "../../../transaction/transaction_block.ts";
-import { cancelled } from "../../protocol/messages.ts";
-import { FAILED } from "../../protocol/pending_response.ts";
-import { isSimpleRequest } from "../../protocol/request_boundaries.ts";
 import { endOfMessage, notBegin, peekStatement } from "../../statements/peek_statement.ts";
 import type { InternalWait } from "../queue/internal_wait.ts";
 import type { Segment } from "../queue/segment.ts";

@@ -2,10 +2,10 @@
 
 import { FRONTEND } from "../../../../core/wire/codes.ts";
 import { HEADER_SIZE } from "../../../../core/wire/frame.ts";
+import { runMessagesOf } from "../../../protocol/internal_messages.ts";
+import { concatenated } from "../../../protocol/partial_frame.ts";
 import { runMessages, runUnnamed } from "../../../transaction/block_log.ts";
 import type { ClientTransaction } from "../../../transaction/client_transaction.ts";
-import { runMessagesOf } from "../../protocol/internal_messages.ts";
-import { concatenated } from "../../protocol/partial_frame.ts";
 import { renamed } from "../../statements/shared_statements.ts";
 import type { Prepared } from "../../statements/statements.ts";
 

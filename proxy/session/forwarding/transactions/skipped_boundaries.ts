@@ -3,9 +3,9 @@
 import type { StatementAnalysis } from "../../../../core/sql/analysis/statement_analysis.ts";
 import { FRONTEND } from "../../../../core/wire/codes.ts";
 import { HEADER_SIZE } from "../../../../core/wire/frame.ts";
-import { beginsTransaction } from "../../protocol/effects.ts";
-import { cstringEnd, text } from "../../protocol/messages.ts";
-import { mayEnd } from "../../protocol/transaction_ends.ts";
+import { beginsTransaction } from "../../../protocol/effects.ts";
+import { cstringEnd, text } from "../../../protocol/messages.ts";
+import { mayEnd } from "../../../protocol/transaction_ends.ts";
 import type { SessionRouter } from "../../router/router.ts";
 import { endOfMessage, peekStatement } from "../../statements/peek_statement.ts";
 

@@ -2,6 +2,11 @@
 
 import type { StatementAnalysis } from "../../../../core/sql/analysis/statement_analysis.ts";
 import { isPlainEnd } from "../../../../core/sql/analysis/transaction_end.ts";
+import type { NodeLink, PendingResponse } from "../../../protocol/pending_response.ts";
+import { IDLE, IN_TRANSACTION } from "../../../protocol/pending_response.ts";
+import { isCancellation } from "../../../protocol/server_frames.ts";
+import type { StatementText } from "../../../protocol/statement_text.ts";
+import { mayEnd } from "../../../protocol/transaction_ends.ts";
 import { computesSettings, isSetTransaction } from "../../../routing/local_settings.ts";
 import { mayTakeSnapshot } from "../../../routing/snapshot_routing.ts";
 import { BlockLog, type LogEntry } from "../../../transaction/block_log.ts";
@@ -10,11 +15,6 @@ import { needsPrimary } from "../../../transaction/block_use.ts";
 import type { TransactionBlock } from "../../../transaction/transaction_block.ts";
 import { isDeclarable } from "../../../transaction/transaction_block.ts";
 import type { BlockDefaults } from "../../handler/ports.ts";
-import type { NodeLink, PendingResponse } from "../../protocol/pending_response.ts";
-import { IDLE, IN_TRANSACTION } from "../../protocol/pending_response.ts";
-import { isCancellation } from "../../protocol/server_frames.ts";
-import type { StatementText } from "../../protocol/statement_text.ts";
-import { mayEnd } from "../../protocol/transaction_ends.ts";
 import type { Portal } from "../../statements/statements.ts";
 import type { SessionNodes } from "../connections/nodes.ts";
 import { sendAbort, sendSync } from "../queue/internal_sends.ts";

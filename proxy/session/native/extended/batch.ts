@@ -6,9 +6,9 @@
  */
 
 import type { StatementAnalysis } from "../../../../core/sql/analysis/analyze.ts";
-import { isSavepoint, maySetTransactionMode } from "../../protocol/effects.ts";
-import { flushMessage } from "../../protocol/internal_messages.ts";
-import type { StatementText } from "../../protocol/statement_text.ts";
+import { isSavepoint, maySetTransactionMode } from "../../../protocol/effects.ts";
+import { flushMessage } from "../../../protocol/internal_messages.ts";
+import type { StatementText } from "../../../protocol/statement_text.ts";
 import { Closing } from "../../statements/client_names.ts";
 import type { Replica } from "../replica.ts";
 import type { Script } from "../scripts.ts";

@@ -3,8 +3,8 @@
  * the leading part, the rest, and the whole (pipelined_begin.ts).
  */
 
-import { syncMessage } from "../../protocol/internal_messages.ts";
-import { withPosition } from "../../protocol/messages.ts";
+import { syncMessage } from "../../../protocol/internal_messages.ts";
+import { withPosition } from "../../../protocol/messages.ts";
 import type { Exchange } from "../exchange.ts";
 import { preludeOf } from "../prelude.ts";
 import type { Replica } from "../replica.ts";

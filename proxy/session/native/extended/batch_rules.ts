@@ -1,9 +1,9 @@
 /** Rules for which statements can be pipelined in native replication. */
 
 import type { StatementAnalysis } from "../../../../core/sql/analysis/analyze.ts";
-import { isSavepoint, maySetTransactionMode, mayUseNames } from "../../protocol/effects.ts";
-import { IN_TRANSACTION } from "../../protocol/pending_response.ts";
-import type { StatementText } from "../../protocol/statement_text.ts";
+import { isSavepoint, maySetTransactionMode, mayUseNames } from "../../../protocol/effects.ts";
+import { IN_TRANSACTION } from "../../../protocol/pending_response.ts";
+import type { StatementText } from "../../../protocol/statement_text.ts";
 import type { Replica } from "../replica.ts";
 import type { ReplicaGroup } from "../replica_group.ts";
 import type { BatchMessage, ReplicatedStatement } from "./segment_messages.ts";

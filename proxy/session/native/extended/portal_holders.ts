@@ -5,7 +5,7 @@
  */
 import type { StatementAnalysis } from "../../../../core/sql/analysis/analyze.ts";
 import { literal } from "../../../../core/sql/syntax/quoting.ts";
-import { isDeclareCursor } from "../../protocol/effects.ts";
+import { isDeclareCursor } from "../../../protocol/effects.ts";
 import type { Names, Portal, Prepared } from "../../statements/statements.ts";
 import type { Replica } from "../replica.ts";
 import type { ReplicaGroup } from "../replica_group.ts";

@@ -6,8 +6,8 @@
  */
 import { frameOf } from "../../../../core/wire/frame.ts";
 import { decodeFrontend, encodeFrontend } from "../../../../core/wire/frontend.ts";
-import { closeOf, INTERNAL_NAME } from "../../protocol/internal_messages.ts";
-import { mayCommitInternally } from "../../protocol/transaction_ends.ts";
+import { closeOf, INTERNAL_NAME } from "../../../protocol/internal_messages.ts";
+import { mayCommitInternally } from "../../../protocol/transaction_ends.ts";
 import { Portal } from "../../statements/statements.ts";
 import type { ReplicaGroup } from "../replica_group.ts";
 import { type BatchMessage, internalMessage } from "./segment_messages.ts";

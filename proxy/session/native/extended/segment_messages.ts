@@ -16,7 +16,6 @@ import { decodeBackend, encodeBackend } from "../../../../core/wire/backend.ts";
 import { FRONTEND } from "../../../../core/wire/codes.ts";
 import { frameOf, HEADER_SIZE } from "../../../../core/wire/frame.ts";
 import { decodeFrontend, encodeFrontend, type NameTarget } from "../../../../core/wire/frontend.ts";
-import type { NodeStatementLabel } from "../../handler/ports.ts";
 import {
   bindOf,
   closeInternal,
@@ -26,8 +25,9 @@ import {
   INTERNAL_NAME,
   parseOf,
   syncMessage,
-} from "../../protocol/internal_messages.ts";
-import { int32 } from "../../protocol/server_frames.ts";
+} from "../../../protocol/internal_messages.ts";
+import { int32 } from "../../../protocol/server_frames.ts";
+import type { NodeStatementLabel } from "../../handler/ports.ts";
 import type { NameChange } from "../../statements/client_names.ts";
 import { type Portal, Prepared } from "../../statements/statements.ts";
 import { readsData } from "../node_requests.ts";

@@ -8,16 +8,16 @@ import { isAdminStatement } from "../../../../core/reports/show/multi_statement.
 import type { RouteReason } from "../../../../core/reports/view/route_reasons.ts";
 import type { StatementAnalysis } from "../../../../core/sql/analysis/analyze.ts";
 import { frameOf } from "../../../../core/wire/frame.ts";
-import { readsCopyData } from "../../protocol/effects.ts";
-import { closeOf, describeOf, syncMessage } from "../../protocol/internal_messages.ts";
+import { readsCopyData } from "../../../protocol/effects.ts";
+import { closeOf, describeOf, syncMessage } from "../../../protocol/internal_messages.ts";
 import {
   closeComplete,
   cstringEnd,
   invalidString,
   parseComplete,
   text,
-} from "../../protocol/messages.ts";
-import { isAllowedWhenAborted } from "../../protocol/transaction_ends.ts";
+} from "../../../protocol/messages.ts";
+import { isAllowedWhenAborted } from "../../../protocol/transaction_ends.ts";
 import {
   areSameColumns,
   columnsChanged,

@@ -1,8 +1,8 @@
 /** The functions of a session in native replication that `Segments` uses. */
 
 import type { StatementAnalysis } from "../../../../core/sql/analysis/analyze.ts";
+import type { StatementText } from "../../../protocol/statement_text.ts";
 import type { InternalResponses } from "../../handler/internal_responses.ts";
-import type { StatementText } from "../../protocol/statement_text.ts";
 import type { ClientNames } from "../../statements/client_names.ts";
 import type { CommitCoordinator } from "../commit_coordinator.ts";
 import type { Destinations } from "../destinations.ts";

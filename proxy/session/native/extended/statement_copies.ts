@@ -10,11 +10,16 @@ import { areSameSql } from "../../../../core/sql/syntax/any_encoding.ts";
 import { statementRanges } from "../../../../core/sql/syntax/query_string.ts";
 import { quoteName } from "../../../../core/sql/syntax/quoting.ts";
 import { FRONTEND } from "../../../../core/wire/codes.ts";
-import { anyWriteSql, mayUseNames } from "../../protocol/effects.ts";
-import { closeInternal, closeOf, parseOf, runInternal } from "../../protocol/internal_messages.ts";
-import { cstringEnd, text } from "../../protocol/messages.ts";
-import { FAILED } from "../../protocol/pending_response.ts";
-import type { StatementText } from "../../protocol/statement_text.ts";
+import { anyWriteSql, mayUseNames } from "../../../protocol/effects.ts";
+import {
+  closeInternal,
+  closeOf,
+  parseOf,
+  runInternal,
+} from "../../../protocol/internal_messages.ts";
+import { cstringEnd, text } from "../../../protocol/messages.ts";
+import { FAILED } from "../../../protocol/pending_response.ts";
+import type { StatementText } from "../../../protocol/statement_text.ts";
 import { needsReprepare } from "../../router/statement_rewriter.ts";
 import { Closing, type NameChange } from "../../statements/client_names.ts";
 import { namesUsed, type Use } from "../../statements/names_used.ts";

@@ -5,11 +5,11 @@
 import type { StatementAnalysis } from "../../../../core/sql/analysis/analyze.ts";
 import type { Rewriting } from "../../../../core/sql/rewrite/rewrite.ts";
 import { RewritingTemplate } from "../../../../core/sql/rewrite/rewrite_template.ts";
+import { text } from "../../../protocol/messages.ts";
+import { requestKey } from "../../../protocol/request_keys.ts";
 import { CACHED_REQUEST_SIZE_MAX } from "../../forwarding/fast_path/fast_path_cache.ts";
 import { LastRequest, RequestPattern } from "../../forwarding/fast_path/request_pattern.ts";
 import type { StatementCounter } from "../../handler/ports.ts";
-import { text } from "../../protocol/messages.ts";
-import { requestKey } from "../../protocol/request_keys.ts";
 import type { SegmentsHost } from "../extended/segments_host.ts";
 import type { NodeQuery } from "../replicated_queries.ts";
 

@@ -9,10 +9,10 @@ import type { StatementAnalysis } from "../../../../core/sql/analysis/analyze.ts
 import { type Rewriting, withLiterals } from "../../../../core/sql/rewrite/rewrite.ts";
 import { FRONTEND } from "../../../../core/wire/codes.ts";
 import { areEqual } from "../../../../core/wire/compare.ts";
-import { mayUseNames } from "../../protocol/effects.ts";
-import { BUFFERED_SIZE_MAX, queryMessage } from "../../protocol/messages.ts";
-import { FAILED, IDLE, IN_TRANSACTION } from "../../protocol/pending_response.ts";
-import { isSuccessResponse } from "../../protocol/success_response.ts";
+import { mayUseNames } from "../../../protocol/effects.ts";
+import { BUFFERED_SIZE_MAX, queryMessage } from "../../../protocol/messages.ts";
+import { FAILED, IDLE, IN_TRANSACTION } from "../../../protocol/pending_response.ts";
+import { isSuccessResponse } from "../../../protocol/success_response.ts";
 import { sqlOfQuery } from "../../router/sql_decoder.ts";
 import type { Destination } from "../destinations.ts";
 import type { SegmentsHost } from "../extended/segments_host.ts";

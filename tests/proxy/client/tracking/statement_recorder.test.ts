@@ -2,7 +2,7 @@
 import { expect, test } from "bun:test";
 import { nodeId } from "../../../../core/base/state.ts";
 import { StatementRecorder } from "../../../../proxy/client/tracking/statement_recorder.ts";
-import type { NodeLink } from "../../../../proxy/session/protocol/pending_response.ts";
+import type { NodeLink } from "../../../../proxy/protocol/pending_response.ts";
 import { Counters } from "../../../../proxy/stats/counters.ts";
 import { parser } from "../../../golden/fixture.ts";
 import { configOf } from "../../routing/rules.ts";

@@ -1,6 +1,6 @@
 import { expect, test } from "bun:test";
 import { CallCheck } from "../../../../proxy/isolation/code/call_check.ts";
-import { chunkSizes, frontend, respond } from "../../session/protocol/message_letters.ts";
+import { chunkSizes, frontend, respond } from "../../protocol/message_letters.ts";
 
 /** A check follows each request that is marked with `+`. The rows of the responses contain "row". */
 function checkAfter(requests: string, expected = "row"): CallCheck {

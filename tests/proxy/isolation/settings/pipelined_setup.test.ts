@@ -4,11 +4,11 @@ import { encodeBackend, errorResponse } from "../../../../core/wire/backend.ts";
 import { FrameDecoder } from "../../../../core/wire/frame.ts";
 import { DeferredReports } from "../../../../proxy/isolation/settings/deferred_reports.ts";
 import { PipelinedSetup } from "../../../../proxy/isolation/settings/pipelined_setup.ts";
+import { flushMessage, parseOf } from "../../../../proxy/protocol/internal_messages.ts";
 import { internParameters } from "../../../../proxy/server/reported_parameters.ts";
-import { flushMessage, parseOf } from "../../../../proxy/session/protocol/internal_messages.ts";
 import { parameterStatus } from "../../../core/wire/messages.ts";
 import { query, sync } from "../../../golden/model/model_scripts.ts";
-import { backend, readInChunks } from "../../session/protocol/message_letters.ts";
+import { backend, readInChunks } from "../../protocol/message_letters.ts";
 
 const zone = (value: string) => parameterStatus("TimeZone", value);
 const complete = (tag: string) => encodeBackend({ kind: "CommandComplete", tag });

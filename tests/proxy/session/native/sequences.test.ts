@@ -1,11 +1,7 @@
 /** Which savepoint a transaction that has failed can go back to. */
 import { expect, test } from "bun:test";
+import { FAILED, IDLE, IN_TRANSACTION } from "../../../../proxy/protocol/pending_response.ts";
 import { Savepoints } from "../../../../proxy/session/native/sequences.ts";
-import {
-  FAILED,
-  IDLE,
-  IN_TRANSACTION,
-} from "../../../../proxy/session/protocol/pending_response.ts";
 import { parser } from "../../../golden/fixture.ts";
 
 const rows: readonly (readonly [statements: string[], undo: string | undefined])[] = [

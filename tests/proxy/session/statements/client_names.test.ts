@@ -1,6 +1,6 @@
 import { expect, test } from "bun:test";
 import { nodeId } from "../../../../core/base/state.ts";
-import { NodeLink } from "../../../../proxy/session/protocol/pending_response.ts";
+import { NodeLink } from "../../../../proxy/protocol/pending_response.ts";
 import { ClientNames } from "../../../../proxy/session/statements/client_names.ts";
 import { StatementRegistry } from "../../../../proxy/session/statements/statement_registry.ts";
 import { Portal, Prepared } from "../../../../proxy/session/statements/statements.ts";

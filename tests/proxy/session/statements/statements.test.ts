@@ -1,7 +1,7 @@
 import { expect, test } from "bun:test";
 import { nodeId } from "../../../../core/base/state.ts";
 import type { StatementAnalysis } from "../../../../core/sql/analysis/analyze.ts";
-import { NodeLink } from "../../../../proxy/session/protocol/pending_response.ts";
+import { NodeLink } from "../../../../proxy/protocol/pending_response.ts";
 import { StatementRegistry } from "../../../../proxy/session/statements/statement_registry.ts";
 import { Prepared } from "../../../../proxy/session/statements/statements.ts";
 

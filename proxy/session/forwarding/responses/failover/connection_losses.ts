@@ -6,15 +6,15 @@
 
 import { emptyMap, writableMap } from "../../../../../core/base/shared_empty.ts";
 import { errorResponse } from "../../../../../core/wire/backend.ts";
-import type { TransactionBlock } from "../../../../transaction/transaction_block.ts";
-import type { SessionEnd } from "../../../handler/ports.ts";
-import { type NodeLink, nullSink } from "../../../protocol/pending_response.ts";
+import { type NodeLink, nullSink } from "../../../../protocol/pending_response.ts";
 import {
   fieldOf,
   isIdleTimeout,
   isShutdownError,
   isTransactionTimeout,
-} from "../../../protocol/server_frames.ts";
+} from "../../../../protocol/server_frames.ts";
+import type { TransactionBlock } from "../../../../transaction/transaction_block.ts";
+import type { SessionEnd } from "../../../handler/ports.ts";
 import { headOf } from "../../queue/node_queue.ts";
 import type { LossResult } from "../../queue/pending_queue.ts";
 import { pendingEnd } from "../../queue/pending_statements.ts";

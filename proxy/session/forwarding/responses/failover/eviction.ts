@@ -4,10 +4,10 @@
  */
 
 import { isRepeatable } from "../../../../catalog/repeatable_statements.ts";
+import { looksStateless } from "../../../../protocol/effects.ts";
+import type { NodeLink } from "../../../../protocol/pending_response.ts";
+import { isCancelRequest } from "../../../../protocol/server_frames.ts";
 import { isReplayable } from "../../../../routing/local_settings.ts";
-import { looksStateless } from "../../../protocol/effects.ts";
-import type { NodeLink } from "../../../protocol/pending_response.ts";
-import { isCancelRequest } from "../../../protocol/server_frames.ts";
 import type { InternalWait } from "../../queue/internal_wait.ts";
 import { analysisOfPending } from "../../queue/pending_statements.ts";
 import type { SessionCore } from "../../queue/session_core.ts";

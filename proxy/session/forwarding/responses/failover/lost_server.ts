@@ -10,7 +10,7 @@
 import type { StatementAnalysis } from "../../../../../core/sql/analysis/analyze.ts";
 import { isRollbackTo } from "../../../../../core/sql/analysis/transaction_end.ts";
 import { errorResponse, readyForQuery } from "../../../../../core/wire/backend.ts";
-import { beginComplete, beginsTransaction, isSavepoint } from "../../../protocol/effects.ts";
+import { beginComplete, beginsTransaction, isSavepoint } from "../../../../protocol/effects.ts";
 import {
   bindComplete,
   closeComplete,
@@ -19,17 +19,17 @@ import {
   parseComplete,
   rolledBack,
   transactionFailed,
-} from "../../../protocol/messages.ts";
-import type { ByteSink } from "../../../protocol/pending_response.ts";
+} from "../../../../protocol/messages.ts";
+import type { ByteSink } from "../../../../protocol/pending_response.ts";
 import {
   endsRequest,
   IDLE,
   IN_TRANSACTION,
   type NodeLink,
   type PendingResponse,
-} from "../../../protocol/pending_response.ts";
-import { fieldOf } from "../../../protocol/server_frames.ts";
-import { commitOf, mayEnd, standaloneEnd } from "../../../protocol/transaction_ends.ts";
+} from "../../../../protocol/pending_response.ts";
+import { fieldOf } from "../../../../protocol/server_frames.ts";
+import { commitOf, mayEnd, standaloneEnd } from "../../../../protocol/transaction_ends.ts";
 import { Prepared } from "../../../statements/statements.ts";
 import { analysisOfPending } from "../../queue/pending_statements.ts";
 import { isQueryMarker } from "../../queue/subjects.ts";

@@ -1,8 +1,8 @@
 /** Moves a session to another primary or to a new connection. The old one must have no transaction. */
 
 import type { NodeId } from "../../../../../core/base/state.ts";
+import type { ByteSink, NodeLink } from "../../../../protocol/pending_response.ts";
 import type { TransactionBlock } from "../../../../transaction/transaction_block.ts";
-import type { ByteSink, NodeLink } from "../../../protocol/pending_response.ts";
 import type { NodeSettings } from "../../connections/node_settings.ts";
 import type { SessionNodes } from "../../connections/nodes.ts";
 import type { SessionCore } from "../../queue/session_core.ts";

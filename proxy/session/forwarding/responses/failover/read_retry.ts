@@ -4,10 +4,10 @@
  * them, and are read again from `RetryBuffer`. A transaction block is replayed.
  */
 
+import type { NodeLink, PendingResponse } from "../../../../protocol/pending_response.ts";
+import { endsRequest } from "../../../../protocol/pending_response.ts";
+import { fieldOf } from "../../../../protocol/server_frames.ts";
 import type { TransactionBlock } from "../../../../transaction/transaction_block.ts";
-import type { NodeLink, PendingResponse } from "../../../protocol/pending_response.ts";
-import { endsRequest } from "../../../protocol/pending_response.ts";
-import { fieldOf } from "../../../protocol/server_frames.ts";
 import { Closing } from "../../../statements/client_names.ts";
 import { Portal, Prepared } from "../../../statements/statements.ts";
 import { sendClose, sendSync } from "../../queue/internal_sends.ts";

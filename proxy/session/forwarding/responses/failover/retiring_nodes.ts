@@ -1,8 +1,8 @@
 /** Closes connections that the session no longer needs, once they have no pending responses. */
 
 import { isLive } from "../../../../../core/base/state.ts";
+import { IDLE, type NodeLink } from "../../../../protocol/pending_response.ts";
 import type { TransactionBlock } from "../../../../transaction/transaction_block.ts";
-import { IDLE, type NodeLink } from "../../../protocol/pending_response.ts";
 import type { SessionNodes } from "../../connections/nodes.ts";
 import type { SessionCore } from "../../queue/session_core.ts";
 import type { ConnectionLosses } from "./connection_losses.ts";

@@ -7,8 +7,8 @@ import { OpenFailures } from "../../../../../proxy/pool/shared/connections/open_
 import { Pins } from "../../../../../proxy/pool/shared/connections/pins.ts";
 import type { ServerConnection } from "../../../../../proxy/pool/shared/connections/server_connection.ts";
 import { ClientLeases } from "../../../../../proxy/pool/shared/lease/client_leases.ts";
+import { NodeLink, nullSink } from "../../../../../proxy/protocol/pending_response.ts";
 import { noSettings } from "../../../../../proxy/server/session_settings.ts";
-import { NodeLink, nullSink } from "../../../../../proxy/session/protocol/pending_response.ts";
 import { parser } from "../../../../golden/fixture.ts";
 import { noCode } from "../../../isolation/code/no_code.ts";
 import { emptyLoginResponse, ScriptedServer } from "../../../isolation/scripted_server.ts";

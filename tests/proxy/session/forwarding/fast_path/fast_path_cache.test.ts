@@ -1,12 +1,12 @@
 /** A request matches a cached one if their bytes differ only in constants or parameter values. */
 import { describe, expect, test } from "bun:test";
 import { StatementParser } from "../../../../../proxy/parser/parser.ts";
+import { statementRequestAt } from "../../../../../proxy/protocol/statement_request.ts";
 import {
   FastPathCache,
   FastPathRequest,
   SharedFastPathCache,
 } from "../../../../../proxy/session/forwarding/fast_path/fast_path_cache.ts";
-import { statementRequestAt } from "../../../../../proxy/session/protocol/statement_request.ts";
 import { Prepared } from "../../../../../proxy/session/statements/statements.ts";
 import {
   bind,

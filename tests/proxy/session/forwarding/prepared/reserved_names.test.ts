@@ -1,11 +1,8 @@
 import { expect, test } from "bun:test";
 import { nodeId } from "../../../../../core/base/state.ts";
 import { frameOf } from "../../../../../core/wire/frame.ts";
+import { NodeLink, PendingResponse } from "../../../../../proxy/protocol/pending_response.ts";
 import { ReservedNames } from "../../../../../proxy/session/forwarding/prepared/reserved_names.ts";
-import {
-  NodeLink,
-  PendingResponse,
-} from "../../../../../proxy/session/protocol/pending_response.ts";
 import { traceFrontend } from "../../../../core/wire/trace.ts";
 
 const sink = { send: () => true, pause() {}, resume() {} };

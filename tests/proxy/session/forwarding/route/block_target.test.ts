@@ -1,9 +1,9 @@
 import { beforeAll, expect, test } from "bun:test";
 import type { RouteReason } from "../../../../../core/reports/view/route_reasons.ts";
 import { StatementParser } from "../../../../../proxy/parser/parser.ts";
+import type { NodeLink } from "../../../../../proxy/protocol/pending_response.ts";
 import { targetInBlock } from "../../../../../proxy/session/forwarding/route/block_target.ts";
 import type { RequestShape } from "../../../../../proxy/session/forwarding/route/request_shape.ts";
-import type { NodeLink } from "../../../../../proxy/session/protocol/pending_response.ts";
 import { BlockLog } from "../../../../../proxy/transaction/block_log.ts";
 import { ClientTransaction } from "../../../../../proxy/transaction/client_transaction.ts";
 

@@ -3,9 +3,9 @@
  * responses. No Sync separates the two, so if the prefix fails, the server skips the request, which
  * can then be sent again. Messages that the server would not skip wait for the outcome.
  */
-import { withItem } from "../../../core/base/shared_empty.ts";
-import { BACKEND, FRONTEND } from "../../../core/wire/codes.ts";
-import { HEADER_SIZE } from "../../../core/wire/frame.ts";
+import { withItem } from "../../core/base/shared_empty.ts";
+import { BACKEND, FRONTEND } from "../../core/wire/codes.ts";
+import { HEADER_SIZE } from "../../core/wire/frame.ts";
 import { flushMessage, syncMessage } from "./internal_messages.ts";
 import { concatenated } from "./partial_frame.ts";
 import { endOfClientMessage, isSimpleRequest } from "./request_boundaries.ts";

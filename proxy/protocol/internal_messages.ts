@@ -2,7 +2,7 @@
  * Extended-protocol messages for internal statements, under a reserved name. A simple query would
  * destroy the client's unnamed statement and portal.
  */
-import { encodeFrontend, type NameTarget } from "../../../core/wire/frontend.ts";
+import { encodeFrontend, type NameTarget } from "../../core/wire/frontend.ts";
 
 export const INTERNAL_NAME = "pgpool_ask";
 

@@ -1,5 +1,5 @@
 /** Replaces the SQL of a Query or Parse message. */
-import { FRONTEND } from "../../../core/wire/codes.ts";
+import { FRONTEND } from "../../core/wire/codes.ts";
 
 /** `rewrite` may add only ASCII. Undefined if it changes nothing, or the message is malformed. */
 export function withRewrittenSql(

@@ -3,9 +3,9 @@ import {
   hidingParameters,
   MESSAGE_LEVEL,
   withWarningLevel,
-} from "../../../core/sql/syntax/message_level.ts";
-import { FRONTEND } from "../../../core/wire/codes.ts";
-import { encodeFrontend } from "../../../core/wire/frontend.ts";
+} from "../../core/sql/syntax/message_level.ts";
+import { FRONTEND } from "../../core/wire/codes.ts";
+import { encodeFrontend } from "../../core/wire/frontend.ts";
 import { decodeBind } from "./messages.ts";
 import { withRewrittenSql } from "./rewritten_sql.ts";
 

@@ -3,7 +3,7 @@
  * CommandComplete or PortalSuspended, and ReadyForQuery. It can be forwarded without per-message
  * handling.
  */
-import { BACKEND } from "../../../core/wire/codes.ts";
+import { BACKEND } from "../../core/wire/codes.ts";
 import { IDLE } from "./pending_response.ts";
 import { int32 } from "./server_frames.ts";
 

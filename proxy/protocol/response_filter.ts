@@ -1,7 +1,7 @@
 /** Removes or replaces messages in a server's output before the session reads it. */
-import { withItem } from "../../../core/base/shared_empty.ts";
-import { BACKEND } from "../../../core/wire/codes.ts";
-import { HEADER_SIZE } from "../../../core/wire/frame.ts";
+import { withItem } from "../../core/base/shared_empty.ts";
+import { BACKEND } from "../../core/wire/codes.ts";
+import { HEADER_SIZE } from "../../core/wire/frame.ts";
 import { concatenated, noBytes, PartialFrame } from "./partial_frame.ts";
 import { endOfFrame, int32, isFatal, isValidHeader } from "./server_frames.ts";
 

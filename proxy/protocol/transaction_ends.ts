@@ -1,14 +1,14 @@
 /**
  * Predicates for how statements end a transaction, based on core/sql/analysis/transaction_end.ts.
  */
-import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
+import type { StatementAnalysis } from "../../core/sql/analysis/analyze.ts";
 import {
   isChained,
   isRollbackTo,
   runsInFailedTransaction,
   transactionEndOf,
-} from "../../../core/sql/analysis/transaction_end.ts";
-import { literal } from "../../../core/sql/syntax/quoting.ts";
+} from "../../core/sql/analysis/transaction_end.ts";
+import { literal } from "../../core/sql/syntax/quoting.ts";
 
 /** COMMIT, ROLLBACK, END and ABORT. */
 export function endsTransaction({ statement }: StatementAnalysis): boolean {

@@ -1,15 +1,12 @@
 /** The effects of a statement on the session's transactions, names and portals. */
 
-import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
-import { noPoolEffects } from "../../../core/sql/analysis/pool_effects.ts";
-import {
-  type SessionStateFlags,
-  stateFlag,
-} from "../../../core/sql/analysis/session_state_flags.ts";
-import { isParseNeutral } from "../../../core/sql/analysis/set_values.ts";
-import { isBegin, isRollbackTo } from "../../../core/sql/analysis/transaction_end.ts";
-import { discardsAll } from "../../../core/sql/syntax/statement.ts";
-import { commandComplete } from "../../../core/wire/backend.ts";
+import type { StatementAnalysis } from "../../core/sql/analysis/analyze.ts";
+import { noPoolEffects } from "../../core/sql/analysis/pool_effects.ts";
+import { type SessionStateFlags, stateFlag } from "../../core/sql/analysis/session_state_flags.ts";
+import { isParseNeutral } from "../../core/sql/analysis/set_values.ts";
+import { isBegin, isRollbackTo } from "../../core/sql/analysis/transaction_end.ts";
+import { discardsAll } from "../../core/sql/syntax/statement.ts";
+import { commandComplete } from "../../core/wire/backend.ts";
 import { mayEnd } from "./transaction_ends.ts";
 
 /**

@@ -1,6 +1,6 @@
 /** Finds where requests end in a client's messages. The last message may be incomplete. */
-import { FRONTEND } from "../../../core/wire/codes.ts";
-import { HEADER_SIZE } from "../../../core/wire/frame.ts";
+import { FRONTEND } from "../../core/wire/codes.ts";
+import { HEADER_SIZE } from "../../core/wire/frame.ts";
 import { endOfFrame } from "./server_frames.ts";
 
 /** Whether this message is a request by itself, without a Sync. */

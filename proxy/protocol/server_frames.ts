@@ -1,10 +1,10 @@
 /** Reads the header of a message, and the fields of an error. */
-import { BACKEND, FRONTEND } from "../../../core/wire/codes.ts";
+import { BACKEND, FRONTEND } from "../../core/wire/codes.ts";
 import {
   backendBodySizeMax,
   frontendBodySizeMax,
   SMALL_BODY_SIZE_MAX,
-} from "../../../core/wire/frame.ts";
+} from "../../core/wire/frame.ts";
 
 /** Maximum length by message type; 0 for types that servers do not send. */
 const lengthMax = new Float64Array(256);

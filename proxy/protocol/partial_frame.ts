@@ -1,4 +1,4 @@
-import { copyOfChunk, countGarbage } from "../../transport/garbage.ts";
+import { copyOfChunk, countGarbage } from "../transport/garbage.ts";
 import { BUFFERED_SIZE_MAX, LARGE_MESSAGE_SIZE } from "./messages.ts";
 
 export const noBytes: Uint8Array = new Uint8Array(0);

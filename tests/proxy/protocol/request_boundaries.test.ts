@@ -1,5 +1,5 @@
 import { expect, test } from "bun:test";
-import { endOfRequest } from "../../../../proxy/session/protocol/request_boundaries.ts";
+import { endOfRequest } from "../../../proxy/protocol/request_boundaries.ts";
 import { frontend } from "./message_letters.ts";
 
 test.each([

@@ -1,6 +1,6 @@
 import { expect, test } from "bun:test";
 import * as fc from "fast-check";
-import { Ring } from "../../../../proxy/session/protocol/ring.ts";
+import { Ring } from "../../../proxy/protocol/ring.ts";
 
 test("a ring is a queue, whatever is pushed and shifted", async () => {
   await fc.assert(

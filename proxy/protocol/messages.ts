@@ -1,18 +1,18 @@
 /** Helpers for both query protocols: decoding strings and building internal messages. */
 
 import { Buffer } from "node:buffer";
-import { PgpoolError } from "../../../core/base/errors.ts";
+import { PgpoolError } from "../../core/base/errors.ts";
 import {
   commandComplete,
   decodeBackend,
   encodeBackend,
   errorResponse,
-} from "../../../core/wire/backend.ts";
-import { BACKEND } from "../../../core/wire/codes.ts";
-import { characterCount } from "../../../core/wire/encodings.ts";
-import { frameOf } from "../../../core/wire/frame.ts";
-import { decodeFrontend, encodeFrontend } from "../../../core/wire/frontend.ts";
-import { decodeEscaping, decodeText } from "../../../core/wire/text.ts";
+} from "../../core/wire/backend.ts";
+import { BACKEND } from "../../core/wire/codes.ts";
+import { characterCount } from "../../core/wire/encodings.ts";
+import { frameOf } from "../../core/wire/frame.ts";
+import { decodeFrontend, encodeFrontend } from "../../core/wire/frontend.ts";
+import { decodeEscaping, decodeText } from "../../core/wire/text.ts";
 
 /** Methods of Buffer that work on any bytes. They cost a third of TextDecoder and need no view. */
 const { utf8Slice, latin1Slice } = Buffer.prototype as unknown as {

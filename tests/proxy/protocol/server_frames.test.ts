@@ -1,12 +1,12 @@
 import { expect, test } from "bun:test";
-import { errorResponse } from "../../../../core/wire/backend.ts";
+import { errorResponse } from "../../../core/wire/backend.ts";
 import {
   clientLengthMax,
   endOfSeries,
   fieldOf,
   isFatal,
   isShutdownError,
-} from "../../../../proxy/session/protocol/server_frames.ts";
+} from "../../../proxy/protocol/server_frames.ts";
 
 const shutdown = errorResponse({ severity: "FATAL", code: "57P01", message: "going down" });
 

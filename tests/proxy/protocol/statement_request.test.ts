@@ -1,6 +1,6 @@
 import { describe, expect, test } from "bun:test";
-import { encodeFrontend, type FrontendMessage } from "../../../../core/wire/frontend.ts";
-import { statementRequestAt } from "../../../../proxy/session/protocol/statement_request.ts";
+import { encodeFrontend, type FrontendMessage } from "../../../core/wire/frontend.ts";
+import { statementRequestAt } from "../../../proxy/protocol/statement_request.ts";
 
 const message = (m: FrontendMessage) => encodeFrontend(m);
 const parse = (statement = "") =>

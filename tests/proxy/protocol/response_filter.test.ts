@@ -1,10 +1,7 @@
 import { expect, test } from "bun:test";
 import * as fc from "fast-check";
-import { BACKEND } from "../../../../core/wire/codes.ts";
-import {
-  type FilterAction,
-  ResponseFilter,
-} from "../../../../proxy/session/protocol/response_filter.ts";
+import { BACKEND } from "../../../core/wire/codes.ts";
+import { type FilterAction, ResponseFilter } from "../../../proxy/protocol/response_filter.ts";
 import { backend, backendLetters, readInChunks, respond } from "./message_letters.ts";
 
 /** Hides notices and errors, and doubles CommandComplete, until the server is idle. */

@@ -1,8 +1,8 @@
 /** Hash keys for the request cache. Lookups must also compare the bytes. */
 import { crc32 } from "node:zlib";
-import { DIGITS_MAX, isDigit } from "../../../core/sql/syntax/byte_pattern.ts";
-import { isWord } from "../../../core/sql/syntax/characters.ts";
-import { FRONTEND } from "../../../core/wire/codes.ts";
+import { DIGITS_MAX, isDigit } from "../../core/sql/syntax/byte_pattern.ts";
+import { isWord } from "../../core/sql/syntax/characters.ts";
+import { FRONTEND } from "../../core/wire/codes.ts";
 import { int32 } from "./server_frames.ts";
 
 const QUOTE = 0x27;

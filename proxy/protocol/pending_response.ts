@@ -1,8 +1,8 @@
 /** Pending responses and the node links that deliver them. `Responses` keeps them in order. */
-import type { NodeId } from "../../../core/base/state.ts";
-import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
-import type { TransactionStatus } from "../../../core/wire/backend.ts";
-import { BACKEND } from "../../../core/wire/codes.ts";
+import type { NodeId } from "../../core/base/state.ts";
+import type { StatementAnalysis } from "../../core/sql/analysis/analyze.ts";
+import type { TransactionStatus } from "../../core/wire/backend.ts";
+import { BACKEND } from "../../core/wire/codes.ts";
 import type { PartialFrame } from "./partial_frame.ts";
 import { Ring } from "./ring.ts";
 

@@ -4,7 +4,7 @@
  * them like a simple query.
  */
 
-import { FRONTEND, TARGET } from "../../../core/wire/codes.ts";
+import { FRONTEND, TARGET } from "../../core/wire/codes.ts";
 import { int32 } from "./server_frames.ts";
 
 /** Positions are byte offsets. `end` is exclusive. */

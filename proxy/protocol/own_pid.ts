@@ -1,6 +1,6 @@
 /** Applies a client's virtual process ID to its Query and Parse messages. */
-import { comparingPid, mayUseOwnPid, returningPid } from "../../../core/sql/rewrite/own_pid.ts";
-import { FRONTEND } from "../../../core/wire/codes.ts";
+import { comparingPid, mayUseOwnPid, returningPid } from "../../core/sql/rewrite/own_pid.ts";
+import { FRONTEND } from "../../core/wire/codes.ts";
 import { withRewrittenSql } from "./rewritten_sql.ts";
 
 /** Such statements are short, and longer ones are spared the search. */

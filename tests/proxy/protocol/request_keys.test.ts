@@ -3,11 +3,11 @@
  * match.
  */
 import { expect, test } from "bun:test";
-import type { StatementAnalysis } from "../../../../core/sql/analysis/analyze.ts";
-import { encodeFrontend } from "../../../../core/wire/frontend.ts";
-import { RecentParses } from "../../../../proxy/session/forwarding/prepared/recent_parses.ts";
-import { requestKey } from "../../../../proxy/session/protocol/request_keys.ts";
-import { Prepared } from "../../../../proxy/session/statements/statements.ts";
+import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
+import { encodeFrontend } from "../../../core/wire/frontend.ts";
+import { requestKey } from "../../../proxy/protocol/request_keys.ts";
+import { RecentParses } from "../../../proxy/session/forwarding/prepared/recent_parses.ts";
+import { Prepared } from "../../../proxy/session/statements/statements.ts";
 
 const keyOf = (sql: string) => requestKey(encodeFrontend({ kind: "Query", sql }));
 

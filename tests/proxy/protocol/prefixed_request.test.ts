@@ -1,6 +1,6 @@
 import { describe, expect, test } from "bun:test";
-import { PrefixedRequest } from "../../../../proxy/session/protocol/prefixed_request.ts";
-import { query } from "../../../golden/model/model_scripts.ts";
+import { PrefixedRequest } from "../../../proxy/protocol/prefixed_request.ts";
+import { query } from "../../golden/model/model_scripts.ts";
 import { backend, chunkSizes, frontend, respond, Writes } from "./message_letters.ts";
 
 /** The responses to the prefix, Close, Parse, Bind and Execute. */

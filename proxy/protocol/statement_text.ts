@@ -1,3 +1,3 @@
-import type { StatementAnalysis } from "../../../core/sql/analysis/statement_analysis.ts";
+import type { StatementAnalysis } from "../../core/sql/analysis/statement_analysis.ts";
 
 export type StatementText = { readonly analysis: StatementAnalysis; readonly sql: string };

@@ -1,8 +1,8 @@
 /** Writes a sequence of messages as one letter each, mostly that of its type. */
-import { encodeBackend, errorResponse } from "../../../../core/wire/backend.ts";
-import { FrameDecoder } from "../../../../core/wire/frame.ts";
-import { parameterStatus } from "../../../core/wire/messages.ts";
-import * as client from "../../../golden/model/model_scripts.ts";
+import { encodeBackend, errorResponse } from "../../../core/wire/backend.ts";
+import { FrameDecoder } from "../../../core/wire/frame.ts";
+import { parameterStatus } from "../../core/wire/messages.ts";
+import * as client from "../../golden/model/model_scripts.ts";
 
 function message(type: string, body = ""): Uint8Array {
   const bytes = Buffer.from(`${type}....${body}`, "latin1");
