@@ -88,9 +88,9 @@ const sharedUnitOptions: RunOptions = {
 const defaultJitOptions: RunOptions = { timeoutSeconds: 300 };
 const serverOptions: RunOptions = { ...defaultJitOptions, env: delayedJit };
 
-/** A unit test that mocks functions, clocks or variables must not share globals and modules. */
+/** A unit test that mocks functions, clocks or variables, or observes the heap, must not share them. */
 const needsIsolation = (file: string): boolean =>
-  /\b(spyOn|useFakeTimers|setSystemTime|mock\.module|process\.env\[)/.test(textOf(file));
+  /\b(edenGC|spyOn|useFakeTimers|setSystemTime|mock\.module|process\.env\[)/.test(textOf(file));
 /** A test that measures time or uses the whole machine must run alone. */
 const isSerial = (file: string): boolean => file.endsWith(".serial.test.ts");
 
