@@ -25,6 +25,7 @@ export const elsewhere: readonly (readonly [RegExp, string])[] = [
   [/^npm install --global --install-links git/, "it needs a repository on a server"],
   [/^npm install|^npm run build$/, "every test of dist/pgpool depends on them"],
   [/^npm (run (ok|cluster|interop|fuzz|test:all)|test)$/, "these run the tests"],
+  [/^(\w+=\S+ )+(npm run cluster|npx bun test|\.ci\/run)/, "these run the tests"],
   [/^npm run bench/, "it takes minutes; tests/bench/table.test.ts reads its results"],
   [/^docker build/, "tests/cluster/operations/container_image.test.ts"],
   [/^podman build|^debootstrap|^tar --create/, "tests/cluster/operations/container_image.test.ts"],

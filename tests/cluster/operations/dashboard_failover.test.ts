@@ -200,6 +200,7 @@ browserTest("Promote switches over, and empties unlogged tables only by force", 
     ({ code, stdout, stderr }) => code === 0 && !`${stdout}${stderr}`.includes("were not checked"),
     { deadlineMs: 30_000, what: "a dry run of the built-in switchover" },
   );
+  await reloadPage(browser); // the dialog uses the overview that the page has when it opens
   await first.sql("CREATE UNLOGGED TABLE cart AS SELECT 1");
   await openAction(browser, 1, "Promote");
   await browser.click("dialog .main:enabled");
