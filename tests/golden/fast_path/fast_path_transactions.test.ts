@@ -61,7 +61,7 @@ const setUps: SetUp[] = clusters.flatMap((cluster) =>
 
 function expectSame(setUp: SetUp, steps: readonly Step[], what?: string) {
   const { received } = runScenario(setUp, steps, "uncached");
-
+  expect(runScenario(setUp, steps, "general").received, what).toEqual(received);
   expect(runScenario(setUp, steps, "fast").received, what).toEqual(received);
 }
 
