@@ -85,11 +85,12 @@ test.each(setUps.filter(({ settings }) => settings?.["load_balance_mode"] === un
     const first = learned(setUp.protocol);
     const steps = round(setUp.protocol);
     // The set-ups take turns in the statements, as all pairs would take a minute.
-    let at = setUps.indexOf(setUp);
+    const row = setUps.indexOf(setUp);
     // Adjacent set-ups differ only in `shares`, and get the same events.
-    for (const event of casesForRow(allEvents, Math.floor(at / 2))) {
+    for (const event of casesForRow(allEvents, Math.floor(row / 2))) {
       for (const isBeforeResponse of [true, false]) {
-        at = (at + 1) % steps.length;
+        // Independent of the rotation, so that its parts add up to the full run.
+        const at = (row + 2 * allEvents.indexOf(event) + (isBeforeResponse ? 1 : 2)) % steps.length;
         const [request] = steps[at] as Step;
         const step: Step = isBeforeResponse ? [request, event] : [request, "nothing", event];
         expectSame(setUp, [...first, ...steps.with(at, step)], `${event}, ${texts[at]}`);
